@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from elaswave.config import Config
     from elaswave.config import load as load_config
-    from elaswave.engines.layers.handles import Attempt
-    from elaswave.engines.layers.models.transformer import LayerSpec
-    from elaswave.engines.layers.pipeline.experts import balance_experts
+    from elaswave.engines.pipeline.execution.experts import balance_experts
+    from elaswave.engines.pipeline.handles import Attempt
+    from elaswave.engines.pipeline.models.transformer import LayerSpec
     from elaswave.errors import ElasWaveError, PeerLost
     from elaswave.job import Job, join
 
 __version__ = "0.4.0"
 
 _HOMES = {
-    "Attempt": ("elaswave.engines.layers.handles", "Attempt"),
+    "Attempt": ("elaswave.engines.pipeline.handles", "Attempt"),
     "Config": ("elaswave.config", "Config"),
     "ElasWaveError": ("elaswave.errors", "ElasWaveError"),
     "Job": ("elaswave.job", "Job"),
-    "LayerSpec": ("elaswave.engines.layers.models.transformer", "LayerSpec"),
+    "LayerSpec": ("elaswave.engines.pipeline.models.transformer", "LayerSpec"),
     "PeerLost": ("elaswave.errors", "PeerLost"),
-    "balance_experts": ("elaswave.engines.layers.pipeline.experts", "balance_experts"),
+    "balance_experts": ("elaswave.engines.pipeline.execution.experts", "balance_experts"),
     "join": ("elaswave.job", "join"),
     "load_config": ("elaswave.config", "load"),
 }

@@ -16,12 +16,12 @@ from elaswave.run.events import Phase
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from torch.utils.data import Dataset as Source
 
-    from elaswave.engines.layers.build import Schedule
-    from elaswave.engines.layers.data.dataset import Dataset
-    from elaswave.engines.layers.data.torch_dataset import Collate
-    from elaswave.engines.layers.engine import LayersEngine
-    from elaswave.engines.layers.handles import Attempt, ModelHandle, OptimizerHandle
-    from elaswave.engines.layers.pipeline.counting import LossSum
+    from elaswave.engines.pipeline.build import Schedule
+    from elaswave.engines.pipeline.data.dataset import Dataset
+    from elaswave.engines.pipeline.data.torch_dataset import Collate
+    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.execution.counting import LossSum
+    from elaswave.engines.pipeline.handles import Attempt, ModelHandle, OptimizerHandle
     from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
 
 
@@ -101,7 +101,7 @@ class PipelineCalls:
         Example:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
         """
-        from elaswave.engines.layers.handles import ModelHandle
+        from elaswave.engines.pipeline.handles import ModelHandle
 
         engine = self._layers_to_train("job.pipeline", needs_model=False)
         return ModelHandle(engine, model, dataset, loss=loss, collate=collate)
@@ -133,7 +133,7 @@ class PipelineCalls:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
             sharded = job.shard(lambda groups: torch.optim.AdamW(groups, lr=1e-3), pipeline)
         """
-        from elaswave.engines.layers.handles import OptimizerHandle
+        from elaswave.engines.pipeline.handles import OptimizerHandle
 
         engine = self._layers_to_train("job.shard", needs_model=True)
         return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
@@ -152,7 +152,7 @@ class PipelineCalls:
                     pipeline.forward_backward(attempt.micro_batches)
                     sharded.step()
         """
-        from elaswave.engines.layers.handles import Attempt
+        from elaswave.engines.pipeline.handles import Attempt
 
         engine = self._layers_to_train("job.attempts", needs_model=True)
         return offer_steps(self.member, lambda: Attempt(engine))

@@ -28,8 +28,8 @@ from elaswave.faults.injector import open_probe
 from elaswave.handles import FormerNames, Handle, PipelineCalls
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
 from elaswave.launch.worker import successor
+from elaswave.reports.sinks import Logger
 from elaswave.run.events import Recorder
-from elaswave.run.monitor.sinks import Logger
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.outside_training import OutsideTraining
 from elaswave.script.loop.position import position_for_script

@@ -40,7 +40,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, warn of doubtful settings, and train."""
     from elaswave.config import load_command
-    from elaswave.engines.layers.models.completion import complete, unused_tokenizer_warning
+    from elaswave.engines.pipeline.models.completion import complete, unused_tokenizer_warning
     from elaswave.launch.worker.foreign_launcher import BACKEND_OPTION, TORCHRUN_ID, refuse_separate_copies
     from elaswave.run.run_folder import current_run_folder
 
@@ -61,10 +61,10 @@ def _train(argv: Sequence[str]) -> None:
 
 def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
     """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
-    from elaswave.engines.layers.build import optimizer_maker, schedule_of
-    from elaswave.engines.layers.data.dataset import split_data
-    from elaswave.engines.layers.models.build import build_model
-    from elaswave.engines.layers.models.completion import complete
+    from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+    from elaswave.engines.pipeline.data.dataset import split_data
+    from elaswave.engines.pipeline.models.build import build_model
+    from elaswave.engines.pipeline.models.completion import complete
     from elaswave.job import connect_job
     from elaswave.run.run_folder import current_run_folder
 
@@ -85,7 +85,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
 
 def _name_skipped(config: "Config") -> None:
     """Print once which files of a text folder are skipped, unless the launcher has done so."""
-    from elaswave.engines.layers.data import text_files
+    from elaswave.engines.pipeline.data import text_files
     from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
     path = Path(config.data.path)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import elaswave as ew
-from elaswave.lab.continual.lora import ElasticAdapters
+from elaswave.continual.lora import ElasticAdapters
 
 FACTS = {
     "Anna Fisher lives in": " Cairo", "Carl Brooks lives in": " Dublin", "Kate Morgan lives in": " Tokyo",

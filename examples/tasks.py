@@ -15,8 +15,8 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import elaswave as ew
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import ElasticSGD, ElasticWeights
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import ElasticSGD, ElasticWeights
 
 BATCHES_PER_STEP = 4
 

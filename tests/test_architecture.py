@@ -24,27 +24,27 @@ TORCH_FREE = [
     "elaswave.config",
     "elaswave.base.topology",
     "elaswave.run.events",
-    "elaswave.run.monitor.runs",
+    "elaswave.reports.runs",
 ]
 TORCH_FREE += [
     "elaswave.cli.report",
     "elaswave.cli.verify",
-    "elaswave.state.zero.layout",
-    "elaswave.engines.layers.data.microbatch",
+    "elaswave.state.zero.interleaved_layout",
+    "elaswave.engines.pipeline.data.microbatch",
 ]
 TORCH_FREE += ["elaswave.control.primary.membership", "elaswave.control.node.core"]
 TORCH_FREE += [
     "elaswave.cli.plan",
-    "elaswave.engines.layers.models.shape",
-    "elaswave.engines.layers.dvfs.build",
+    "elaswave.engines.pipeline.models.shape",
+    "elaswave.engines.pipeline.dvfs.backends",
     "elaswave.lab.bench.planner",
 ]
 TORCH_FREE += ["elaswave.cli.launch", "elaswave.lab.cli.simulate", "elaswave.lab.bench.throughput"]
 PURE_PACKAGES = (
-    "elaswave.engines.layers.planner.",
+    "elaswave.engines.pipeline.planner.",
     "elaswave.lab.policies",
     "elaswave.lab.simulator.",
-    "elaswave.run.monitor.",
+    "elaswave.reports.",
 )
 
 
@@ -194,7 +194,7 @@ def test_a_loop_of_ones_own_loads_no_other_engine():
     assert done.returncode == 0, done.stderr
     loaded = done.stdout.splitlines()[-1].split()
     assert "elaswave.engines.loop.engine" in loaded
-    others = ("elaswave.engines.layers", "elaswave.engines.deepspeed", "elaswave.state.zero", "elaswave.integrations")
+    others = ("elaswave.engines.pipeline", "elaswave.engines.deepspeed", "elaswave.state.zero", "elaswave.integrations")
     assert [name for name in loaded if name.startswith(others)] == []
 
 

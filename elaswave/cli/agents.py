@@ -30,14 +30,14 @@ from elaswave.launch.restarts.policy import shell_status
 from elaswave.launch.stop_deadline import StopDeadline
 from elaswave.launch.unedited import marks
 from elaswave.launch.worker import arrival, notices
+from elaswave.reports.console import Console
+from elaswave.reports.state import RunState
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.event_reading import RawEvent, as_mapping
 from elaswave.run.event_skimming import skim
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.console import Console
-from elaswave.run.monitor.state import RunState
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.errors import ConfigError
 from elaswave.faults import checker
 from elaswave.faults.checker import Rule, RuleVerdict
+from elaswave.reports.console import STATE_STYLES
+from elaswave.reports.runs import is_over
+from elaswave.reports.state import RunState
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.console import STATE_STYLES
-from elaswave.run.monitor.runs import is_over
-from elaswave.run.monitor.state import RunState
 from elaswave.run.run_folder import describe_trainings, find_run
 
 EPILOG = """\

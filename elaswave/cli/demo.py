@@ -8,9 +8,9 @@ from elaswave.base.formatting import duration
 from elaswave.cli import launch, report
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.recoveries import MeasuredRecovery
-from elaswave.run.monitor.runs import write_report
+from elaswave.reports.history import History
+from elaswave.reports.recoveries import MeasuredRecovery
+from elaswave.reports.runs import write_report
 
 CONFIG = "configs/train/gpt_tiny.toml"
 FAULTS = "configs/faults/demo.toml"

@@ -21,7 +21,7 @@ from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import describe_failure
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import FALLS_BACK, PROVED_STEPS
-from elaswave.run.monitor.history import History
+from elaswave.reports.history import History
 
 DRILL = ("-m", "elaswave.cli.doctor_drill")
 DRILL_TIMEOUT_S = 300.0

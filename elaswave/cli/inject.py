@@ -18,10 +18,10 @@ from elaswave.faults.kinds import Wrong
 from elaswave.faults.nemesis import NEEDS_ELASTIC_JOB, Nemesis
 from elaswave.faults.orders import claim, send_order
 from elaswave.faults.scenario import Scenario, check_limits, from_values, limits_of
+from elaswave.reports.state import RunState
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.state import RunState
 from elaswave.run.run_folder import find_run, read_config
 
 POLL_S = 0.05

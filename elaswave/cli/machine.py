@@ -19,12 +19,12 @@ from typing import Any
 from elaswave.base import linux, releases
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, SEAL, load
 from elaswave.base.limits import cpu_quota, kernel_text, memory_limit, process_limit, soft_limit
+from elaswave.communicator.link import PROBE_BYTES
 from elaswave.config import Config
 from elaswave.control.protocol.messages import Address
 from elaswave.control.protocol.secret import secret_problem
 from elaswave.control.service import tcp
 from elaswave.launch.launch_settings import with_launcher_settings
-from elaswave.links.link import PROBE_BYTES
 from elaswave.state.checkpoint.folders import parse_path
 from elaswave.state.checkpoint.storage import Abilities, nearest_existing, try_folder
 
@@ -41,7 +41,7 @@ _READ_TIMEOUT_S = 60.0
 
 _PUBLISHER_SCRIPT = """
 import sys
-from elaswave.links.link import ReadProbe
+from elaswave.communicator.link import ReadProbe
 probe = ReadProbe()
 sys.stdout.buffer.write(probe.published)
 sys.stdout.flush()
@@ -50,7 +50,7 @@ sys.stdin.read()  # until `Popen` closes it at the end of its context
 _READER_SCRIPT = """
 import struct, sys
 import numpy as np
-from elaswave.links.link import PeerMemory
+from elaswave.communicator.link import PeerMemory
 probe, found = bytes.fromhex(sys.argv[2]), np.empty(16, np.uint8)
 ok = PeerMemory(int(sys.argv[1])).read(struct.unpack_from("<Q", probe)[0], found)
 sys.exit(not (ok and found.tobytes() == probe[-16:]))

@@ -17,16 +17,16 @@ from elaswave.cli.arguments import Parser
 from elaswave.cli.plan_memory import memory_after_failure, memory_table, runtime_bytes
 from elaswave.config import Config, DvfsBackend, load
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.dvfs.build import Simulated
-from elaswave.engines.layers.footprint import footprint_of
-from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, clocks_of
-from elaswave.engines.layers.planner.memory import Footprint, WorkerMemory, memory_of, peak_of_join, weight_bytes
-from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.planner.scheduler import POLICIES
-from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.pipeline.dvfs.backends import Simulated
+from elaswave.engines.pipeline.footprint import footprint_of
+from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, Clocks, clocks_of
+from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory, memory_of, peak_of_join, weight_bytes
+from elaswave.engines.pipeline.planner.plan import Plan
+from elaswave.engines.pipeline.planner.scheduler import POLICIES
+from elaswave.engines.pipeline.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
-from elaswave.state.zero import ring
-from elaswave.state.zero.layout import Layout, diff
+from elaswave.state.zero import snapshot_ring
+from elaswave.state.zero.interleaved_layout import Layout, diff
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +111,7 @@ def data_to_move(config: Config, footprint: Footprint, before: Forecast, after: 
 
 def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tuple[str, ...]]:
     """Return for each shard of the old plan the survivors that still have it, as its owner or as a snapshot."""
-    with_owners = ring.with_owners(before.plan.worker_ids, before.holders)
+    with_owners = snapshot_ring.with_owners(before.plan.worker_ids, before.holders)
     return [tuple(worker for worker in workers if worker in survivors) for workers in with_owners]
 
 

@@ -9,7 +9,7 @@ from rich.text import Text
 from elaswave.base.formatting import size
 from elaswave.base.topology import View
 from elaswave.config import Config, SnapshotMode
-from elaswave.engines.layers.planner.memory import Footprint, WorkerMemory
+from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory
 
 # Proportional set sizes with torch's build for CPUs. A node has the agent, the fork server and the libraries' code.
 WORKER_BYTES = 200 << 20

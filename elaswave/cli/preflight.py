@@ -13,15 +13,15 @@ from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.loading import data_sources
-from elaswave.engines.layers.data import text_files, tokens
-from elaswave.engines.layers.models.shape import shape_of
-from elaswave.engines.layers.planner.scheduler import check_stages
+from elaswave.engines.pipeline.data import text_files, tokens
+from elaswave.engines.pipeline.models.shape import shape_of
+from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
 from elaswave.launch.agent.started_script import StartedScript
-from elaswave.run.monitor import sinks
+from elaswave.reports import sinks
 
 PORT_MAX = 65535
 DRIVER = Path("/dev/nvidia0")  # as in `device`, which imports torch
@@ -105,7 +105,7 @@ def check_device(config: Config) -> None:
     if on_cpu and kind in (Collectives.AUTO, Collectives.LINKS):
         return  # avoids importing torch, which takes a second
     from elaswave.base import device
-    from elaswave.links import torch_group
+    from elaswave.communicator import torch_group
 
     torch_group.check(kind, device.choose(wanted, 0))
 

@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 from elaswave.base.plugins import import_named
 from elaswave.config import Config
 from elaswave.config.loading import data_sources
-from elaswave.engines.layers.data import tokens
+from elaswave.engines.pipeline.data import tokens
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 
@@ -92,16 +92,16 @@ def try_out(config: Config) -> None:
         for name in names:
             import_named(key, name, ())
     if ":" in config.optimizer.name + config.optimizer.scheduler:
-        from elaswave.engines.layers.build import optimizer_maker, schedule_of
+        from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 
         optimizer_maker(config.optimizer)
         schedule_of(config)
     if ":" in config.model.name:
-        from elaswave.engines.layers.models.build import build_model
+        from elaswave.engines.pipeline.models.build import build_model
 
         build_model(config.model, config.training.seed)
     if any(":" in source for _, source, _ in data_sources(config)):
-        from elaswave.engines.layers.data.dataset import build_dataset
+        from elaswave.engines.pipeline.data.dataset import build_dataset
 
         build_dataset(config)
         return

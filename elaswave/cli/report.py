@@ -11,13 +11,13 @@ from rich.text import Text
 
 from elaswave.base.formatting import duration, percent
 from elaswave.cli.arguments import RUNS_HELP, Parser
-from elaswave.run.monitor.console import STATE_STYLES, output_width
-from elaswave.run.monitor.held_out import by_set, held_out_summary
-from elaswave.run.monitor.period_text import period_table
-from elaswave.run.monitor.recovery_text import recovery_table
-from elaswave.run.monitor.runs import write_report
-from elaswave.run.monitor.script_report import restart_table, script_facts
-from elaswave.run.monitor.summary import (
+from elaswave.reports.console import STATE_STYLES, output_width
+from elaswave.reports.held_out import by_set, held_out_summary
+from elaswave.reports.period_text import period_table
+from elaswave.reports.recovery_text import recovery_table
+from elaswave.reports.runs import write_report
+from elaswave.reports.script_report import restart_table, script_facts
+from elaswave.reports.summary import (
     RunReport,
     backends_text,
     devices_text,

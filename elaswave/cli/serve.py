@@ -6,7 +6,7 @@ from pathlib import Path
 
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError, LaunchError
-from elaswave.run.monitor.live_server import LiveServer, RunPages
+from elaswave.reports.live_server import LiveServer, RunPages
 from elaswave.run.run_folder import find_run
 
 DEFAULT_LISTEN = "127.0.0.1:8080"

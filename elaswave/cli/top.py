@@ -11,11 +11,11 @@ from rich.text import Text
 
 from elaswave.base.clock import SYSTEM
 from elaswave.cli.arguments import Parser
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.runs import is_over
+from elaswave.reports.top_screen import screen
 from elaswave.run.event_files import Follower
 from elaswave.run.event_skimming import skim
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.runs import is_over
-from elaswave.run.monitor.top_screen import screen
 from elaswave.run.run_folder import describe_trainings, find_run
 
 REFRESH_S = 0.25

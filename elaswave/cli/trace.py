@@ -23,11 +23,11 @@ from elaswave.faults.trace import Period, TraceReplay, best_fixed_size, read_tra
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import TORCHRUN_MODULE
 from elaswave.launch.stop_deadline import StopDeadline
+from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.summary import trace_text
 from elaswave.run import run_folder
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
-from elaswave.run.monitor.state import RunState, RunStatus
-from elaswave.run.monitor.summary import trace_text
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:

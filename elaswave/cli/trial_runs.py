@@ -37,10 +37,10 @@ from elaswave.launch.launch_settings import (
 from elaswave.launch.worker import trial_files, trial_observers
 from elaswave.launch.worker.trial import PLAN_VARIABLE, Measurement, read_measurements
 from elaswave.launch.worker.trial_course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones
+from elaswave.reports.history import History, build_history
+from elaswave.reports.steps import ledger
 from elaswave.run import run_folder
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.history import History, build_history
-from elaswave.run.monitor.steps import ledger
 
 OFFLINE_TRACKERS = {
     "WANDB_MODE": "disabled",

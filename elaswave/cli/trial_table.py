@@ -12,8 +12,8 @@ from elaswave.cli.trial_training import Training
 from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.round_runner import AGAIN
 from elaswave.launch.worker.trial_course import STEPS, Kill, Milestone, Reached
-from elaswave.run.monitor.comparison import compare
-from elaswave.run.monitor.recoveries import recoveries
+from elaswave.reports.comparison import compare
+from elaswave.reports.recoveries import recoveries
 from elaswave.state.numerics.attention_price import SUBJECT
 
 KILLED_STEP = 4

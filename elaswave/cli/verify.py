@@ -6,8 +6,8 @@ from dataclasses import asdict
 
 from elaswave.base.formatting import text_table
 from elaswave.cli.arguments import RUNS_HELP, Parser
-from elaswave.run.monitor.comparison import Verdict, compare
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.comparison import Verdict, compare
+from elaswave.reports.runs import read_history
 from elaswave.run.run_folder import find_run
 
 EXIT_STATUS = {Verdict.EQUAL: 0, Verdict.DIFFERENT: 1, Verdict.INCOMPARABLE: 2}

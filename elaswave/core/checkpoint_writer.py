@@ -12,11 +12,11 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.communicator.group import Group
 from elaswave.core.checkpoint_fates import Fates, PartReport, PartState, SaveReport, decide
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
 from elaswave.launch.command import tell_user
-from elaswave.links.group import Group
 from elaswave.run.event_fields import UNSAVED, Checkpoint, Error
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import storage

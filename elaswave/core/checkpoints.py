@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
+from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.collective_backend import gather_json
@@ -19,7 +20,6 @@ from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch import write_sandbox
 from elaswave.launch.command import Command, short_path, tell_user
 from elaswave.launch.stop_deadline import StopEstimate
-from elaswave.links.group import Group
 from elaswave.run.event_fields import Error
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp

@@ -1,8 +1,8 @@
 """The collective backend for gradients and weights: a torch process group, with the built-in transport as fallback.
 
 The process group forms in the background, and all members switch to it in the same step. If a member or a collective
-fails, the current step continues at once over the built-in transport (`elaswave.links`). A large job waits for the
-next process group instead: that transport would need a link between every two members, and far longer.
+fails, the current step continues at once over the built-in transport (`elaswave.communicator`). A large job waits for
+the next process group instead: that transport would need a link between every two members, and far longer.
 
 `carry` is synchronous: members meet before and after the collective, and the host waits for the device. `order` only
 enqueues the collective; a later vote tells whether its result is valid.
@@ -29,16 +29,16 @@ import torch
 
 from elaswave.base.clock import Deadline
 from elaswave.base.device import serial
+from elaswave.communicator import reports
+from elaswave.communicator.device_group import DeviceGroup, HostStaging
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import LEFT_BEHIND_S
+from elaswave.communicator.nccl_faults import NcclFaults
+from elaswave.communicator.route_proof import Balance, RouteProof, wrong_routes
+from elaswave.communicator.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.links import reports
-from elaswave.links.device_group import DeviceGroup, HostStaging
-from elaswave.links.group import Group
-from elaswave.links.inbox import LEFT_BEHIND_S
-from elaswave.links.mesh import Mesh
-from elaswave.links.nccl_faults import NcclFaults
-from elaswave.links.route_proof import Balance, RouteProof, wrong_routes
-from elaswave.links.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.run.event_fields import CommitFields, Error
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER

@@ -16,6 +16,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.topology import covered_by_snapshots
+from elaswave.communicator.group import Group
 from elaswave.config import ENDLESS
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -25,7 +26,6 @@ from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
 

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from elaswave.base.topology import View
+from elaswave.communicator.group import Group, GroupSpec
 from elaswave.errors import is_failure
-from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from elaswave.communicator.inbox import PendingMessage
 from elaswave.errors import LaunchError
-from elaswave.links.inbox import PendingMessage
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.base.clock import Deadline
 from elaswave.base.grouping import grouped
 from elaswave.base.log import worker_log
+from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ConfigError
 from elaswave.launch import write_sandbox
-from elaswave.links.group import Group
 from elaswave.state.checkpoint import folders, remote, storage
 from elaswave.state.checkpoint.storage import Abilities
 

@@ -36,6 +36,7 @@ from torch.optim import Optimizer
 
 from elaswave.base.device import choose
 from elaswave.base.grouping import grouped
+from elaswave.communicator.torch_group import resolve
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
@@ -43,7 +44,6 @@ from elaswave.launch.agent.started_script import original_of
 from elaswave.launch.command import Command
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.worker.unused_settings import peek_arguments
-from elaswave.links.torch_group import resolve
 from elaswave.state.numerics.threads import can_flush
 
 # Paths may differ between nodes, so scripts are compared by code, settings files by content, absolute paths not at all.

@@ -8,12 +8,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.topology import View
+from elaswave.communicator.dynamic import Mesh
 from elaswave.core.member import Offer
 from elaswave.core.views import WorkerViews
 from elaswave.launch.worker import exit_report, successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.links.mesh import Mesh
 
 if TYPE_CHECKING:
     from elaswave.core.recovery import Recovery

@@ -11,6 +11,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.processes import started_ticks
 from elaswave.base.topology import View
+from elaswave.communicator.dynamic import Mesh
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import public_command, versions
@@ -23,7 +24,6 @@ from elaswave.launch.worker import late_compiler, unused_settings
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.node_client import BIND, NodeClient, NodeClientCore
 from elaswave.launch.worker.notices import leave_at_notice
-from elaswave.links.mesh import Mesh
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import has_begun, name_of

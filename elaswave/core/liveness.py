@@ -111,7 +111,7 @@ class Liveness:
             )
 
     def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """Report that the worker is blocked, and after a while that `peers` block it; see `links.mesh.WaitWatcher`."""
+        """Report that the worker is blocked, and after a while that `peers` block it; see `WaitWatcher`."""
         peers = list(peers)
         self.check_peers(peers)
         if not self._waiting:
@@ -124,7 +124,7 @@ class Liveness:
     def on_device_stalled(self, suspect: str, what: str, stalled_s: float) -> None:
         """Report that the device waits in NCCL, and after a while that `suspect` may block it.
 
-        The main thread may be waiting for the device meanwhile; see `links.guard.Guard`.
+        The main thread may be waiting for the device meanwhile; see `communicator.guard.Guard`.
         """
         self._client.report_waiting(self._waiting)  # counts as progress, so that this worker isn't taken for hung
         if self._settings.hang_factor and stalled_s >= COMPLAINT_SHARE * self._settings.hang_s:

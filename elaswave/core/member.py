@@ -16,6 +16,9 @@ from elaswave.base.background_writes import background
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.group import Group
+from elaswave.communicator.torch_group import check
 from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics, ScriptState
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.collective_backend import CollectiveBackend
@@ -34,9 +37,6 @@ from elaswave.launch.unedited import first_use
 from elaswave.launch.worker import arrival, exit_report, successor
 from elaswave.launch.worker.exit_report import exit_status_of, report_of, this_worker
 from elaswave.launch.worker.gpu_claim import gpu_claim
-from elaswave.links.group import Group
-from elaswave.links.mesh import Mesh
-from elaswave.links.torch_group import check
 from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
 from elaswave.run.events import Phase, Recorder, StepPart
 from elaswave.run.run_folder import current_run_folder, mark_begun

@@ -10,6 +10,7 @@ from itertools import compress
 
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, all_on_one_machine, lost_between
+from elaswave.communicator.group import GroupSpec
 from elaswave.core.choice import Choice
 from elaswave.core.collective_backend import gather_rows
 from elaswave.core.joining import patience_for_others_s
@@ -25,7 +26,6 @@ from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.launch.worker import successor
-from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Error, Recovered, RecoveryFields
 from elaswave.run.events import Phase
 

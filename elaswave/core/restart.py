@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from elaswave.base import outages, patient_reads
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
+from elaswave.communicator.group import Group
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.waiting import poll_views, wait_alone
@@ -25,7 +26,6 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
 from elaswave.launch.worker import arrival
-from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import GOES_BACK, Recorder

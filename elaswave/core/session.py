@@ -13,11 +13,9 @@ from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.launch.worker import arrival, exit_report, foreign_launcher
-from elaswave.run.event_files import JsonlSink
-from elaswave.run.events import Recorder, Sink
-from elaswave.run.monitor import sinks as extras
-from elaswave.run.monitor.console import PlainProgress
-from elaswave.run.monitor.sinks import (
+from elaswave.reports import sinks as extras
+from elaswave.reports.console import PlainProgress
+from elaswave.reports.sinks import (
     BackgroundSink,
     CallbackSink,
     DetailFilter,
@@ -27,6 +25,8 @@ from elaswave.run.monitor.sinks import (
     SafeSink,
     TensorBoard,
 )
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import Recorder, Sink
 from elaswave.run.run_folder import CONFIG_FILE, FIRST_RUN_FOLDER, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
 from elaswave.state.checkpoint.folders import AUTO
 

@@ -12,8 +12,8 @@ framework's own checkpoint is loaded by each worker for itself, as under torchru
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from elaswave.communicator.group import Group
 from elaswave.errors import ConfigError
-from elaswave.links.group import Group
 from elaswave.state import states
 
 Value = TypeVar("Value")

@@ -12,6 +12,8 @@ from signal import SIGINT
 from typing import Any, TypeVar
 
 from elaswave.base.background_writes import background
+from elaswave.communicator.group import Group
+from elaswave.communicator.reports import Reports, exchange
 from elaswave.core import ending
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import take_rank
@@ -22,8 +24,6 @@ from elaswave.errors import Damaged, Dismissed, PeerLost
 from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
-from elaswave.links.group import Group
-from elaswave.links.reports import Reports, exchange
 from elaswave.run.events import StepPart
 from elaswave.run.run_folder import end_probation
 

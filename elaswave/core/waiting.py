@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from elaswave.base.clock import Deadline
 from elaswave.base.formatting import duration
 from elaswave.base.topology import View
+from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.launch.command import tell_user
-from elaswave.links.group import Group
 from elaswave.run.event_fields import Waiting
 from elaswave.run.events import StepPart
 

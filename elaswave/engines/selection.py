@@ -12,14 +12,14 @@ from elaswave.base.internals import FSDP_INTERNALS, PIPELINE_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.base.releases import check_torch_for_fsdp
 from elaswave.base.user_code import is_user_code
+from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.links.process_group import ElasticProcessGroup
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
-    from elaswave.engines.layers.engine import LayersEngine
     from elaswave.engines.loop.engine import ReplicatedEngine
+    from elaswave.engines.pipeline.engine import LayersEngine
     from elaswave.engines.sharded.engine import ShardedEngine
     from elaswave.script.loop.loop import Loop
 
@@ -141,7 +141,7 @@ def loop_for_kept_models(job: HasMember) -> "Loop":
 def layers_of(job: HasMember) -> "LayersEngine":
     """Return the job's pipeline engine, selecting it if no engine is selected yet."""
     PIPELINE_INTERNALS.check()
-    from elaswave.engines.layers.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import LayersEngine
 
     return engine_of(job.member, LayersEngine)
 

@@ -12,7 +12,7 @@ from elaswave.faults.kinds import Flip, Target
 from elaswave.run.event_fields import HarmFields
 
 if TYPE_CHECKING:
-    from elaswave.engines.layers.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import LayersEngine
 
 
 class Region(NamedTuple):
@@ -27,7 +27,7 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
 
     The result is None while the worker has no such memory. Raises PeerLost if a snapshot on its way is lost.
     """
-    from elaswave.engines.layers.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import LayersEngine
 
     if not isinstance(member.engine, LayersEngine):
         return None

@@ -17,8 +17,8 @@ from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
 from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
+from elaswave.reports.ranks import RankState
 from elaswave.run.events import Recorder, StepPart
-from elaswave.run.monitor.ranks import RankState
 from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE, end_probation
 
 AWAIT_S = 2.0  # for a fault from outside; it never comes if other victims are missing, or if no launcher watches
@@ -192,15 +192,15 @@ def roles(job: Member) -> list[RankState]:
 
     The list is empty while these roles are being decided.
     """
-    from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
-    from elaswave.state.zero import ring
+    from elaswave.engines.pipeline.engine import LayersEngine  # few jobs have faults that need it
+    from elaswave.state.zero import snapshot_ring
 
     view = job.view
     if view is None:
         return []
     if not isinstance(job.engine, LayersEngine):
         stage_of = dict.fromkeys(range(len(view.members)), 0)
-        holders = ring.holders(failure_domains(view.members), job.config.snapshot.copies, [*stage_of.values()])
+        holders = snapshot_ring.holders(failure_domains(view.members), job.config.snapshot.copies, [*stage_of.values()])
     elif job.engine.plan.worker_ids == view.worker_ids():
         stage_of = job.engine.plan.stage_of()
         holders = job.engine.plan.holders(job.config.snapshot.copies)

@@ -12,11 +12,11 @@ from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
 from elaswave.faults.orders import claim, ranks_hit, send_order
 from elaswave.faults.scenario import Scenario
 from elaswave.launch.unedited.gates import close_gate
+from elaswave.reports.ranks import RankState
+from elaswave.reports.state import RunState
 from elaswave.run import event_fields
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.ranks import RankState
-from elaswave.run.monitor.state import RunState
 
 NEEDS_ELASTIC_JOB = "needs an elastic job, and all processes of this script restart after a failure"
 

@@ -30,9 +30,9 @@ PARTS: Mapping[str, Mapping[str, str]] = {
         "perceptron": "elaswave.lab.shapes:perceptron",
     },
     "optimizer.name": {
-        "classp": "elaswave.lab.continual.classp:CLASSP",
-        "ewc": "elaswave.lab.continual.ewc:ElasticSGD",
-        "fields": "elaswave.lab.continual.binary:FieldAdam",
+        "classp": "elaswave.continual.classp:CLASSP",
+        "ewc": "elaswave.continual.ewc:ElasticSGD",
+        "fields": "elaswave.continual.binary:FieldAdam",
     },
     "planner.policy": {
         "torchft": "elaswave.lab.policies:TORCHFT",

@@ -15,15 +15,15 @@ from torch.nn import functional
 
 from elaswave.base.splitmix import mix
 from elaswave.config import Config, Model
+from elaswave.continual import mnist
+from elaswave.continual.binary import beta_at, preactivation
+from elaswave.continual.tasks import clusters
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.data.microbatch import permute
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, StreamUser
+from elaswave.engines.pipeline.data.microbatch import permute
+from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, StreamUser
 from elaswave.errors import ConfigError
 from elaswave.lab import shapes
-from elaswave.lab.continual import mnist
-from elaswave.lab.continual.binary import beta_at, preactivation
-from elaswave.lab.continual.tasks import clusters
-from elaswave.state.rng import Streams
+from elaswave.state.rng_resharding import Streams
 
 # An MLP-Mixer for small grey images (https://arxiv.org/abs/2105.01601): patches, mixing blocks, mean pool, classes.
 
@@ -140,7 +140,9 @@ class BinaryLinear(StreamUser):
         if not self.training or self.streams is None:
             return x @ self.field.sign() / math.sqrt(self.field.shape[0])
         if not isinstance(self.streams, Streams):
-            raise TypeError(f"{type(self.streams).__name__} draws no noise; give an `elaswave.state.rng.Streams`")
+            raise TypeError(
+                f"{type(self.streams).__name__} draws no noise; give an `elaswave.state.rng_resharding.Streams`"
+            )
         noise = self.streams.normals(self.layer, 0, (len(x), self.field.shape[1])).to(x.dtype)
         return preactivation(x, self.field, beta_at(self.streams.step, self.anneal_steps), noise)
 

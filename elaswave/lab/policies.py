@@ -16,8 +16,8 @@ from elaswave.base.grouping import grouped
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
-from elaswave.engines.layers.planner.plan import Leg, Plan, Task, buckets, cut
-from elaswave.engines.layers.planner.scheduler import Policy, describe_changes
+from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task, buckets, cut
+from elaswave.engines.pipeline.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
 
 TITLES = {

@@ -17,7 +17,7 @@ from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.module_tree import ModuleTree
 from elaswave.script.variables.objects import attributes_of, set_attribute
-from elaswave.state import rng, states
+from elaswave.state import rng_resharding, states
 from elaswave.state.numerics.digests import Digests, digest_of_all, flat
 
 LOOSE = "loose"
@@ -79,11 +79,11 @@ class KeptGenerator:
     generator: Any
 
     def state_dict(self) -> dict[str, Any]:
-        return {"generator": rng.state_of(self.generator)}
+        return {"generator": rng_resharding.state_of(self.generator)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "generator" in state:  # older checkpoints have only the attributes of a `random.Random`
-            rng.set_state(self.generator, state["generator"])
+            rng_resharding.set_state(self.generator, state["generator"])
 
 
 def clear_gradients(parameters: Iterable[torch.Tensor]) -> None:
@@ -131,7 +131,7 @@ class Kept:
         if any(kept is kept_object for kept in self.given):
             return False
         stateful = KeptValues(kept_object) if isinstance(kept_object, dict) else kept_object
-        if isinstance(kept_object, rng.GENERATOR_TYPES):
+        if isinstance(kept_object, rng_resharding.GENERATOR_TYPES):
             stateful = KeptGenerator(kept_object)
         if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
             stateful = KeptAttributes(kept_object)

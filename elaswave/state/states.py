@@ -17,10 +17,10 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
+from elaswave.communicator import reports, tree
+from elaswave.communicator.group import Group
+from elaswave.communicator.spans import Spans
 from elaswave.errors import ConfigError, ProtocolError
-from elaswave.links import reports, tree
-from elaswave.links.group import Group
-from elaswave.links.spans import Spans
 
 GatherBytes = Callable[[torch.Tensor, torch.Tensor, Spans], object]
 """A function that gathers bytes from all members, with the arguments of `Group.all_gather`."""

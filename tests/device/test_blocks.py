@@ -14,14 +14,14 @@ from torch import nn
 import elaswave as ew
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import pinned
-from elaswave.engines.layers.gathering import gather_weights
-from elaswave.engines.layers.pipeline.table import Buckets, ParameterUse, tabulate
-from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights
+from elaswave.communicator import device_group
+from elaswave.communicator.device_group import DeviceGroup, HostStaging
+from elaswave.communicator.spans import collect, spread
+from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, tabulate
+from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights
+from elaswave.engines.pipeline.gathering import gather_weights
 from elaswave.errors import PeerLost
-from elaswave.links import device_group
-from elaswave.links.device_group import DeviceGroup, HostStaging
-from elaswave.links.spans import collect, spread
-from elaswave.state.zero.layout import cut
+from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.schema import MASTER
 
 DEVICE = torch.device("pretend", 0)

@@ -11,9 +11,9 @@ from torch.utils.data import TensorDataset
 import elaswave as ew
 from elaswave.base import device
 from elaswave.core.joining import SoloClient
-from elaswave.engines.layers.build import optimizer_maker
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.build import build_model
 from elaswave.errors import ConfigError
 
 SETTINGS = """

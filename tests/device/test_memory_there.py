@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
+from elaswave.communicator.torch_group import TorchGroup
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import ConfigError
-from elaswave.links.torch_group import TorchGroup
 from elaswave.script.loop.pass_state import PassState
 from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.numerics.sums import Sums

@@ -27,10 +27,10 @@ import elaswave as ew
 from elaswave.base.clock import Deadline
 from elaswave.base.device_copies import copy_to_device, finish_reads
 from elaswave.base.kernels import in_torch
+from elaswave.communicator import guard
+from elaswave.communicator.torch_group import BLOCK_ELEMENTS, TorchGroup, resolve, why_slow
 from elaswave.config import Collectives, Numerics
 from elaswave.job import Job
-from elaswave.links import guard
-from elaswave.links.torch_group import BLOCK_ELEMENTS, TorchGroup, resolve, why_slow
 from elaswave.script.kept import Kept
 from elaswave.script.loop.pass_state import PassState
 from elaswave.state.numerics.sums import Sums

@@ -8,7 +8,7 @@ import torch
 from support.rules import decaying
 
 from elaswave.base.device import CPU
-from elaswave.engines.layers.build import OPTIMIZERS
+from elaswave.engines.pipeline.build import OPTIMIZERS
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, make_shard
 from elaswave.state.zero.schema import MASTER

@@ -13,11 +13,11 @@ import pytest
 import torch
 
 import elaswave as ew
-from elaswave.engines.layers.pipeline.device_messages import DeviceMessages
-from elaswave.engines.layers.pipeline.messages import message_tag
-from elaswave.engines.layers.planner.timetable import Transfer
+from elaswave.communicator.dynamic import Mesh
+from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
+from elaswave.engines.pipeline.execution.messages import message_tag
+from elaswave.engines.pipeline.planner.timetable import Transfer
 from elaswave.errors import PeerLost
-from elaswave.links.mesh import Mesh
 
 DEVICE = torch.device("pretend", 0)
 OUT, IN = message_tag(0, 0, back=False), message_tag(0, 1, back=False)

@@ -13,7 +13,7 @@ from support.training import Starter, check_resume, history_of
 
 from elaswave.cli.export import run as export
 from elaswave.config import from_mapping, load
-from elaswave.run.monitor.history import config_toml
+from elaswave.reports.history import config_toml
 
 CONFIGS = Path(__file__).parents[2] / "configs/train"
 STEPS = 6

@@ -11,7 +11,7 @@ from support.agents import COLD
 from support.combinations import slow
 from support.torchrun_job import ROOT, TrainJob
 
-from elaswave.links import tree
+from elaswave.communicator import tree
 
 SCRIPT = str(ROOT / "tests/support/around_training_script.py")
 FALLS_BACK = "begins again as under torchrun"

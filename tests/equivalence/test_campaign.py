@@ -9,7 +9,7 @@ import pytest
 from support.training import Starter
 
 from elaswave.lab.bench.campaign import GRIDS, case_of, differences, reference_of, run_case
-from elaswave.run.monitor.history import Commit, History
+from elaswave.reports.history import Commit, History
 
 
 def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int) -> None:

@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 from support.training import TINY, Starter, digests, fault, history_of, wait_until
 
+from elaswave.reports.history import History
+from elaswave.reports.summary import energy_of
 from elaswave.run.event_fields import ClocksApplied
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.summary import energy_of
 
 STEPS = 6
 PIPELINE = ("--parallelism.stages", "2", "--dvfs.backend", "simulated", "--dvfs.tolerance", "0.02")
 ALONE = """
 import sys
 from pathlib import Path
-from elaswave.engines.layers.dvfs import build
+from elaswave.engines.pipeline.dvfs import backends
 
-build.Cpufreq.__init__.__defaults__ = (Path(sys.argv[1]),)
+backends.Cpufreq.__init__.__defaults__ = (Path(sys.argv[1]),)
 from elaswave.config import load
 from elaswave.train import train
 

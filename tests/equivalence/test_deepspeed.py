@@ -20,10 +20,10 @@ from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench.conductor import Conductor
 from elaswave.lab.bench.schedules import random_faults
 from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.reports.history import History, config_toml
+from elaswave.reports.runs import read_history
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
-from elaswave.run.monitor.history import History, config_toml
-from elaswave.run.monitor.runs import read_history
 
 pytestmark = needs("deepspeed", "deepspeed")
 export = Lazy("elaswave.state.checkpoint.export")

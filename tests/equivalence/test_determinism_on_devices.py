@@ -8,7 +8,7 @@ from support import pretended
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
-from elaswave.run.monitor.comparison import compare
+from elaswave.reports.comparison import compare
 
 SCRIPT = str(ROOT / "tests/support/fused_attention_script.py")
 slow = pytest.mark.slow

@@ -14,9 +14,9 @@ from support.training import MiniJob, Starter, check_rounds, digests, fault, his
 
 from elaswave.errors import BenchError
 from elaswave.launch.bootstrap import EXIT_REFUSED
+from elaswave.reports.history import History
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase, StepPart
-from elaswave.run.monitor.history import History
 
 GRID = ("--parallelism.stages", "2")
 QUIET = ("--snapshot.scrub_steps", "0")

@@ -8,7 +8,7 @@ from support.training import Starter, check_resume, digests, fault, history_of
 
 from elaswave.config import from_mapping, load
 from elaswave.lab.bench import styles
-from elaswave.run.monitor.history import config_toml
+from elaswave.reports.history import config_toml
 
 READY = Path(__file__).parents[2] / "configs/train/generator.toml"
 

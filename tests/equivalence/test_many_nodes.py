@@ -16,8 +16,8 @@ from support.training import TINY, fault
 from elaswave.base.processes import children
 from elaswave.cli.report import facts
 from elaswave.faults.checker import check, digests, violations
-from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.summary import build_report
+from elaswave.reports.runs import read_history
+from elaswave.reports.summary import build_report
 
 SCRIPT = str(ROOT / "tests/support/wrong_script.py")
 RESUMES = ["--checkpoint.every_steps=4", "--checkpoint.resume=auto"]

@@ -11,10 +11,10 @@ from elaswave.base.clock import Deadline
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import Fault, Scenario, What, scenario_toml
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Recorder
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
 
 
 def workers(history: History) -> set[str]:

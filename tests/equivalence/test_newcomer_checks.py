@@ -9,7 +9,7 @@ from support import warm
 from support.training import ROOT, MiniJob, Starter, fault
 
 from elaswave.errors import BenchError
-from elaswave.run.monitor.history import History
+from elaswave.reports.history import History
 
 SCRIPT = str(ROOT / "tests/support/counted_script.py")
 BITS = re.compile(r"^bits .*", re.MULTILINE)

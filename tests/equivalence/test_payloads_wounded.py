@@ -15,7 +15,7 @@ from support.training import Starter, check_resume, digests, fault, history_of
 from elaswave.config import Config, load
 from elaswave.lab.bench.campaign import Case, JobShape, run_case
 from elaswave.lab.bench.schedules import random_faults
-from elaswave.run.monitor.history import History, config_toml
+from elaswave.reports.history import History, config_toml
 
 GRID = JobShape(stages=2, replicas=2)
 pytestmark = needs("bench", "sklearn")

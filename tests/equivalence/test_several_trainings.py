@@ -12,7 +12,7 @@ from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
 from elaswave.faults.checker import check, digests, violations
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.runs import read_history
 from elaswave.run.run_folder import of_all_trainings
 
 SCRIPT = str(ROOT / "tests/support/sweep_script.py")

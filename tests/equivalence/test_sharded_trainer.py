@@ -20,7 +20,7 @@ from support.trl_runs import WoundedRun
 
 from elaswave.errors import BenchError
 from elaswave.launch.agent.started_script import StartedScript
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.runs import read_history
 
 pytestmark = needs("dev", "trl", "peft")
 

@@ -16,11 +16,11 @@ from elaswave.faults.orders import send_order
 from elaswave.faults.scenario import Fault, Scenario
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
+from elaswave.reports.summary import build_report
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, StepPart
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.summary import build_report
 
 STEPS, SLOW_FROM, SLOW_UNTIL = 28, 7, 16
 CONFIG = f"""

@@ -6,7 +6,7 @@ import pytest
 from support import uneven
 from support.training import Starter, digests, fault, history_of
 
-from elaswave.run.monitor.history import History
+from elaswave.reports.history import History
 
 
 def steps_of(history: History) -> dict[int, tuple[float, int]]:

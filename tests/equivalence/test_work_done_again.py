@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from support.training import Starter, digests, fault, history_of
 
-from elaswave.engines.layers.planner.plan import PASSES
-from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.steps import ledger
+from elaswave.engines.pipeline.planner.plan import PASSES
+from elaswave.reports.recoveries import recoveries
+from elaswave.reports.steps import ledger
 
 VICTIMS_SHARE = 1 / 4
 """Of a step, that each of four equal workers does."""

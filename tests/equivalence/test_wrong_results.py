@@ -14,11 +14,11 @@ from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.cli import inject
 from elaswave.faults.checker import check, digests, violations
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.prometheus import metrics_text
+from elaswave.reports.summary import build_report, rechecks_text
+from elaswave.reports.top_screen import screen
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.prometheus import metrics_text
-from elaswave.run.monitor.summary import build_report, rechecks_text
-from elaswave.run.monitor.top_screen import screen
 from elaswave.state.checkpoint import folders
 
 SCRIPT = str(ROOT / "tests/support/wrong_script.py")

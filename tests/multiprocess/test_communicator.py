@@ -10,9 +10,9 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.base.clock import Deadline
+from elaswave.communicator.agreements import HEAD_BYTES
+from elaswave.communicator.group import Group, GroupSpec
 from elaswave.errors import PeerLost
-from elaswave.links.agreements import HEAD_BYTES
-from elaswave.links.group import Group, GroupSpec
 
 DTYPES = (torch.int64, torch.float32, torch.float64, torch.bfloat16, torch.int32, torch.uint8)
 SIZES = (0, 1, 100, 70_001, 3_000_000)

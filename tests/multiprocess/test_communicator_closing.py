@@ -9,8 +9,8 @@ import torch
 from support.ranks import Rank, Ranks, start, worker_id
 
 from elaswave.base.clock import SYSTEM
+from elaswave.communicator.group import Group
 from elaswave.errors import PeerLost
-from elaswave.links.group import Group
 
 TIMEOUT_S = 60.0
 """Of an operation; whoever sits it out is not freed, and the parent gives up before."""

@@ -9,10 +9,10 @@ import pytest
 import torch
 from support.ranks import SECRET, Rank, Ranks, start, worker_id
 
+from elaswave.communicator import link as link_module
+from elaswave.communicator import listeners
+from elaswave.communicator.link import HEADER_BYTES, FrameKind, pack
 from elaswave.control.protocol.handshake import HELLO_BYTES, MAGIC, TAG_BYTES, Handshake
-from elaswave.links import link as link_module
-from elaswave.links import listeners
-from elaswave.links.link import HEADER_BYTES, FrameKind, pack
 
 MEMBERS = 2
 STRANGERS_MAX = 6

@@ -11,8 +11,8 @@ import pytest
 from support.launch_job import ToyJob
 
 from elaswave.base.formatting import duration
-from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.recoveries import recoveries
+from elaswave.reports.runs import read_history
 
 LAUNCH = """
 import sys

@@ -10,11 +10,11 @@ from support.ranks import Rank, start
 from torch import nn
 
 from elaswave.base.device import CPU
+from elaswave.communicator.group import Group
 from elaswave.config import Collectives, Numerics
 from elaswave.core.collective_backend import CollectiveBackend, gather_json
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.errors import PeerLost
-from elaswave.links.group import Group
 from elaswave.run.events import Recorder
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.numerics.sums_by_dtype import make_sums

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from support.ranks import Rank, start, worker_id
 
-from elaswave.links import tree
+from elaswave.communicator import tree
 from elaswave.script.loop import main_progress
 from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Wait, relay, route_to
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from support.ranks import Rank, start, worker_id
 
+from elaswave.communicator import tree
+from elaswave.communicator.link import FrameKind, Link
 from elaswave.core.interim import InterimMembership
-from elaswave.links import tree
-from elaswave.links.link import FrameKind, Link
 from elaswave.script.loop.meeting import PASSED_TAG, Meetings
 
 SIZE = tree.FULL_MESH_MAX + 4

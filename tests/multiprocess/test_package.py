@@ -81,6 +81,6 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
     (wounded,) = (tmp_path / "runs").glob("*demo*")
     (wounded / "report.html").unlink()
     run(command, "report", wounded)
-    assert (site / "elaswave/run/monitor/page.css").read_text().strip() in (wounded / "report.html").read_text()
+    assert (site / "elaswave/reports/page.css").read_text().strip() in (wounded / "report.html").read_text()
     assert json.loads(run(command, "report", "--json", wounded))["recoveries"]
     assert "rank" in run(command, "plan", "configs/train/gpt_tiny.toml", "--workers", "4", "--lose", "3")

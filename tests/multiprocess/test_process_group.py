@@ -6,8 +6,8 @@ import torch.distributed as dist
 from support.ranks import Rank, start
 from torch.nn.parallel import DistributedDataParallel
 
+from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.errors import PeerLost
-from elaswave.links.process_group import ElasticProcessGroup
 
 STEPS, LOST_AT = 12, 5
 

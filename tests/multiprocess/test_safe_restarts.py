@@ -13,7 +13,7 @@ from support.warm import Process
 
 from elaswave.cli import check, inject, report, top
 from elaswave.errors import ConfigError
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.runs import read_history
 
 SCRIPT = str(Path(__file__).parents[1] / "support" / "restarting_script.py")
 FORKED = {"ELASWAVE_FORK_SERVER": "1"}

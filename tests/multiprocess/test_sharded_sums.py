@@ -8,11 +8,11 @@ from support.ranks import Rank, start
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.device_copies import finish_reads
+from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.sums import Columns, ShardedSums
-from elaswave.links.group import Group, GroupSpec
 
 WIDTH = 101
 BATCHES = 2

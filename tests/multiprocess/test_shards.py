@@ -10,15 +10,15 @@ from support.ranks import Rank, start
 from support.rules import decaying
 
 from elaswave.base.ranges import CHUNK
+from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import PeerLost
-from elaswave.links.group import Group
 from elaswave.state.numerics.digests import combine, digest
-from elaswave.state.zero.layout import Layout, cut, route
+from elaswave.state.zero.interleaved_layout import Layout, cut, route
 from elaswave.state.zero.optimizer import ShardedOptimizer
-from elaswave.state.zero.pool import Pool, ShardCopy
 from elaswave.state.zero.remap import Part, Remap
-from elaswave.state.zero.ring import RestorePlan, ShardOffer, choose, holders
+from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer, choose, holders
+from elaswave.state.zero.snapshots import Pool, ShardCopy
 
 LAYERS = (500_000, 400_123, 300_000, 77)
 SIZE = sum(LAYERS)

@@ -9,11 +9,11 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.base.device import CPU
+from elaswave.communicator.group import Group
+from elaswave.communicator.torch_group import FORMING_MAX
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import CollectiveBackend, Via, gather_rows
 from elaswave.errors import PeerLost
-from elaswave.links.group import Group
-from elaswave.links.torch_group import FORMING_MAX
 from elaswave.run.events import Recorder
 
 SIZE = 100_003

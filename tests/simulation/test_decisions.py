@@ -2,12 +2,12 @@
 
 from support.virtual import World
 
+from elaswave.communicator.inbox import OFFERS_MAX, Inbox
+from elaswave.communicator.link import Frame, FrameKind, parse
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.primary.roster import NodeRegistry
 from elaswave.control.protocol.messages import Activate, NodeEntry, NodeHello
-from elaswave.links.inbox import OFFERS_MAX, Inbox
-from elaswave.links.link import Frame, FrameKind, parse
 
 
 def registry_of(*names: str) -> NodeRegistry:

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import elaswave
 from elaswave import errors
-from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import ElasticSGD, ElasticWeights
+from elaswave.engines.pipeline.handles import ModelHandle, OptimizerHandle
 from elaswave.handles import Handle, PipelineCalls
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import ElasticSGD, ElasticWeights
 from elaswave.script.loop.evaluation import Evaluation
 from elaswave.script.loop.step import Step
 

@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
+from elaswave.communicator.torch_group import TorchGroup
 from elaswave.engines.sharded import carried_group
-from elaswave.links.torch_group import TorchGroup
 
 SIZE, WIDTH = 3, 12
 used = Counter()

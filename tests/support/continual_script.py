@@ -21,9 +21,9 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
-from elaswave.lab.continual.binary import FieldAdam
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import ElasticSGD, ElasticWeights
+from elaswave.continual.binary import FieldAdam
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import ElasticSGD, ElasticWeights
 
 TASKS = 3
 TASK_STEPS = 3
@@ -141,8 +141,8 @@ def trainer_arguments(kind, **more):
 def under_trainer(kind, method):
     from transformers import TrainerCallback
 
+    from elaswave.continual.ewc_trainer import EWCTrainer
     from elaswave.integrations.transformers import Trainer
-    from elaswave.lab.continual.ewc_trainer import EWCTrainer
 
     class Awaiting(TrainerCallback):
         def on_step_end(self, *_, **__):

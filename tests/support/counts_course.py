@@ -18,13 +18,13 @@ from pathlib import Path
 from support.counts_meter import Meter
 
 from elaswave.base.clock import Deadline
+from elaswave.communicator import inbox
 from elaswave.core import step as core_step
 from elaswave.core.member import Member
 from elaswave.engines.sharded import swap
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.links import inbox
 from elaswave.run.events import Phase, StepPart
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, has_begun
 from elaswave.script.loop import admission

@@ -14,19 +14,19 @@ from importlib import _bootstrap
 from pathlib import Path
 from types import CodeType, FrameType
 
+from elaswave.communicator import agreements, collectives
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import Inbox, Outbox, Receive
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.engines.deepspeed.training import Training
-from elaswave.engines.layers.migration import Migration
-from elaswave.engines.layers.pipeline.executor import Executor
-from elaswave.engines.layers.pipeline.meter import Meter as LayerTimes
-from elaswave.engines.layers.rechecks import LayersRechecks
+from elaswave.engines.pipeline.execution.executor import Executor
+from elaswave.engines.pipeline.execution.meter import Meter as LayerTimes
+from elaswave.engines.pipeline.migration import Migration
+from elaswave.engines.pipeline.rechecks import LayersRechecks
 from elaswave.faults.orders import Orders
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.links import agreements, collectives
-from elaswave.links.group import Group
-from elaswave.links.inbox import Inbox, Outbox, Receive
-from elaswave.links.mesh import Mesh
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.step import Step

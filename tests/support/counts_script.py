@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave
 from elaswave.core.recovery import rearrange
-from elaswave.engines.layers.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.selection import layers_of
 from elaswave.integrations.deepspeed import elastic
 from elaswave.lab.bench.paced import Blocks, Vectors

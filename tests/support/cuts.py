@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from elaswave.base.ranges import Ranges
 from elaswave.config import ZeroLayout
 from elaswave.state.numerics.norm import limbs_of, square_sums
-from elaswave.state.zero.layout import Layout, cut
+from elaswave.state.zero.interleaved_layout import Layout, cut
 
 MEMBERS_MAX = 6
 KINDS = st.sampled_from(list(ZeroLayout))

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 
 from elaswave.config import Config, load_command
 from elaswave.integrations.deepspeed import elastic
-from elaswave.state.rng import key_of
+from elaswave.state.rng_resharding import key_of
 
 SETTINGS: dict[str, Any] = {
     "train_batch_size": 14,

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from elaswave.run.monitor.markup import Markup, el
+from elaswave.reports.markup import Markup, el
 
 WIDTH = 880
 LINE_HEIGHT = 19

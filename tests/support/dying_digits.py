@@ -5,8 +5,8 @@ import os
 import signal
 from pathlib import Path
 
-from elaswave.engines.layers.data.held_out import SPLIT_KEY
-from elaswave.engines.layers.data.microbatch import permute
+from elaswave.engines.pipeline.data.held_out import SPLIT_KEY
+from elaswave.engines.pipeline.data.microbatch import permute
 from elaswave.lab.images import Digits
 from elaswave.run.event_files import Follower
 

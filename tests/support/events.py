@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from elaswave.run.monitor.summary import RunReport, json_parts
+from elaswave.reports.summary import RunReport, json_parts
 
 START_T = 1_700_000_000.0
 NO_PIDS = 1 << 22  # from here on no process has such a number: whoever sends it a signal hits nobody

@@ -4,9 +4,9 @@ from functools import partial
 
 from torch import nn
 
-from elaswave.engines.layers.models.cutting import next_token_loss
-from elaswave.engines.layers.models.transformer import LayerSpec
-from elaswave.links import inbox
+from elaswave.communicator import inbox
+from elaswave.engines.pipeline.models.cutting import next_token_loss
+from elaswave.engines.pipeline.models.transformer import LayerSpec
 
 WIDTH = 512
 ACTIVATION_BYTES = 2 * 16 * WIDTH * 4

@@ -26,8 +26,8 @@ import torch
 import torch.distributed as dist
 from support.blocking_pairs import Pairs, listen
 
+from elaswave.communicator import guard, torch_group
 from elaswave.core import collective_backend
-from elaswave.links import guard, torch_group
 
 
 class Nccl:

@@ -18,6 +18,9 @@ from pathlib import Path
 from support.events import as_json
 from support.messages import MESSAGES
 
+from elaswave.communicator.inbox import Inbox
+from elaswave.communicator.link import FrameKind, Link, pack
+from elaswave.communicator.reports import read_row
 from elaswave.config import load
 from elaswave.control.protocol import wire
 from elaswave.control.protocol.handshake import Handshake
@@ -27,13 +30,10 @@ from elaswave.engines.deepspeed.settings import batch_of, overrides_for
 from elaswave.errors import ConfigError, ElasWaveError, LaunchError, ProtocolError
 from elaswave.faults import checker, scenario
 from elaswave.launch.launch_settings import ELASTICITY_VARIABLE, elasticity_of, seeds_of
-from elaswave.links.inbox import Inbox
-from elaswave.links.link import FrameKind, Link, pack
-from elaswave.links.reports import read_row
-from elaswave.run.monitor.live_server import RunPages
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.summary import build_report
+from elaswave.reports.live_server import RunPages
+from elaswave.reports.page import page
+from elaswave.reports.runs import read_history
+from elaswave.reports.summary import build_report
 from elaswave.run.run_folder import CONFIG_FILE, EVENTS_FOLDER, known_before_start, of_torchrun
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest, check_manifest, read_manifest
@@ -156,7 +156,7 @@ def activations(data: bytes) -> None:
     """The header of a message between pipeline stages."""
     import torch
 
-    from elaswave.engines.layers.pipeline.messages import HEADER_WORDS, allocate_for_header
+    from elaswave.engines.pipeline.execution.messages import HEADER_WORDS, allocate_for_header
 
     size = 8 * HEADER_WORDS
     allocate_for_header(torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.int64))

@@ -6,9 +6,9 @@ from typing import Any
 import torch
 
 from elaswave.config import Config, from_mapping, load
-from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
-from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.data.dataset import build_dataset, task_span_of
+from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.selection import layers_of
 from elaswave.job import Job, connect_job
 

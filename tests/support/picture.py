@@ -16,10 +16,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from elaswave.run.monitor import charts
-from elaswave.run.monitor.markup import LEFT, STYLE, WIDTH, Markup, el
-from elaswave.run.monitor.runs import write_report
-from elaswave.run.monitor.timeline import Window, windows
+from elaswave.reports import charts
+from elaswave.reports.markup import LEFT, STYLE, WIDTH, Markup, el
+from elaswave.reports.runs import write_report
+from elaswave.reports.timeline import Window, windows
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE_SIZE = "1100,708"

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 from elaswave.base.topology import View, ViewMember
 from elaswave.config import Config, Schedule, from_mapping
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.planner.frequency import Clocks, choose_again
-from elaswave.engines.layers.planner.plan import Plan, Task
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import Op, OpKind
+from elaswave.engines.pipeline.planner.dvfs import Clocks, choose_again
+from elaswave.engines.pipeline.planner.plan import Plan, Task
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import Op, OpKind
 
 Key = tuple[OpKind, int, int]
 """Kind, micro-batch and index of the leg."""

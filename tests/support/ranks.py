@@ -16,9 +16,9 @@ from typing import Any
 import torch
 
 from elaswave.base.allocation import retain_freed_memory
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Transport
-from elaswave.links.group import Group, GroupSpec
-from elaswave.links.mesh import Mesh
 
 PR_SET_PDEATHSIG = 1
 SECRET = b"0" * 32

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
-from elaswave.links.group import Group
-from elaswave.links.torch_group import TorchGroup
+from elaswave.communicator.group import Group
+from elaswave.communicator.torch_group import TorchGroup
 
 UNITS, WIDTH, BATCHES = 3, 32, 2  # batches: of each worker
 used = Counter()

@@ -6,11 +6,11 @@ tensors travel in many blocks, as those of larger models do.
 
 import torch
 
-from elaswave.links import device_group
-from elaswave.state.zero import optimizer, pool
+from elaswave.communicator import device_group
+from elaswave.state.zero import optimizer, snapshots
 
 torch.backends.cuda.enable_flash_sdp(False)
 device_group.TRANSFER_BLOCK = 999
 device_group.SHIFT_BYTES = 20_000
 optimizer.BLOCK = 500
-pool.DEVICE_BLOCK = 3001
+snapshots.DEVICE_BLOCK = 3001

@@ -7,11 +7,11 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, set_streams
-from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, set_streams
 from elaswave.state.numerics.flat_sums import Accumulator
-from elaswave.state.rng import Streams
+from elaswave.state.rng_resharding import Streams
 
 MICRO_BATCHES = 6
 LAYERS = 5

@@ -14,9 +14,9 @@ from support.warm import TORCHRUN, Process
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
 
 Event = dict[str, Any]
 ROOT = Path(__file__).parents[2]

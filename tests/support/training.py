@@ -26,9 +26,9 @@ from elaswave.lab.bench import miniature
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.launch.agent.fork_server import ForkServer
 from elaswave.launch.agent.started_script import StartedScript
+from elaswave.reports.history import History
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase
-from elaswave.run.monitor.history import History
 
 LOOK_S = 0.01
 """Between two looks at a job."""

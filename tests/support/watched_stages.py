@@ -21,8 +21,8 @@ from typing import Any
 import pretend
 from support.gloo_for_nccl import Nccl
 
-from elaswave.engines.layers.pipeline.executor import Executor
-from elaswave.links.torch_group import TorchGroup
+from elaswave.communicator.torch_group import TorchGroup
+from elaswave.engines.pipeline.execution.executor import Executor
 
 CALM_BATCHES = 3  # with sends and receives: that of connecting, and the updates of two steps
 CALM_TRANSFERS = 9  # after those, so that some gradients have been summed

@@ -4,7 +4,7 @@ import os
 import runpy
 import signal
 
-from elaswave.engines.layers.rechecks import LayersRechecks
+from elaswave.engines.pipeline.rechecks import LayersRechecks
 from elaswave.state.numerics.audit import SumAudit
 
 HABIT = os.environ["HABIT"] if os.environ.get("LOCAL_RANK") == "1" else ""

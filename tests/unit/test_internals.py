@@ -27,11 +27,11 @@ DECLARED = [(str(path), patch) for path, patch in declared_patches()]
 INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if path == "base/internals.py"}
 CHECKED_FOR = {
     "": "python numpy torch",
-    "links/torch_group": "gloo",
+    "communicator/torch_group": "gloo",
     "launch/agent/": "torchrun",
     "launch/restarts/agent/": "torchrun",
     "script/data/streams": "datasets",
-    "engines/layers/": "pipeline",
+    "engines/pipeline/": "pipeline",
     "engines/sharded/": "fsdp",
     "engines/deepspeed/": "deepspeed",
     "integrations/interface/launched": "accelerate",
@@ -58,7 +58,7 @@ NOT_RELIED_ON = {
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
     # of elaswave's own objects
     "control/service/node.py": "_index _has_left",
-    "engines/layers/pipeline/weights.py": "_memory _allocate _aligns _units",
+    "engines/pipeline/execution/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
     "engines/sharded/engine.py": "_weight",
     "engines/sharded/mixed_gradients.py": "_weight",
@@ -84,9 +84,9 @@ NOT_RELIED_ON = {
     "integrations/trainer/metrics.py": "_num_tokens _flos _tokens _items",
     "integrations/trainer/steps.py": "_flos _tokens _items",
     "integrations/trl/metrics.py": "_terminated_length",
-    "run/monitor/sinks.py": "_s",
+    "reports/sinks.py": "_s",
     "state/numerics/attention_price.py": "_backward",
-    "run/monitor/summary.py": "_s _t",
+    "reports/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
     "integrations/interface/data_parallel.py": "_distributed",

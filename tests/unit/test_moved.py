@@ -10,7 +10,7 @@ import pytest
 
 import elaswave
 from elaswave.base.plugins import MOVED, new_name
-from elaswave.lab.continual.classp import CLASSP
+from elaswave.continual.classp import CLASSP
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
@@ -27,7 +27,7 @@ def test_what_is_in_a_package_that_has_moved_is_found_too():
 
 
 def test_what_has_not_moved_keeps_its_name():
-    assert new_name("elaswave.runtime.build") == "elaswave.engines.layers.build"
+    assert new_name("elaswave.runtime.build") == "elaswave.engines.pipeline.build"
     assert new_name("elaswave.errors") is None
     with pytest.raises(ModuleNotFoundError, match=r"elaswave\.bench\.nothing"):
         importlib.import_module("elaswave.bench.nothing")
@@ -41,7 +41,7 @@ def test_the_package_lists_its_names_and_has_no_others():
 
 
 def test_a_pickle_of_an_earlier_release_opens():
-    stored = pickle.dumps(CLASSP, protocol=0).replace(b"elaswave.lab.continual.classp", b"elaswave.optim.classp")
+    stored = pickle.dumps(CLASSP, protocol=0).replace(b"elaswave.continual.classp", b"elaswave.optim.classp")
     assert pickle.loads(stored) is CLASSP
 
 

@@ -17,7 +17,7 @@ from elaswave.faults.scenario import replay_in
 from elaswave.faults.trace import FixedSizeJob, Trace, best_fixed_size, read_trace
 from elaswave.lab.cli import simulate
 from elaswave.lab.simulator.agreement import agreement_s
-from elaswave.state.zero import ring
+from elaswave.state.zero import snapshot_ring
 
 CONFIG = str(Path(__file__).parents[2] / "configs/train/gpt_pipeline.toml")
 
@@ -113,7 +113,7 @@ def test_any_workers_leave_in_a_few_rounds_while_every_shard_keeps_a_holder(size
     members = [str(rank) for rank in range(size)]
     leaving = data.draw(st.sets(st.sampled_from(members), max_size=size - 1))
     for _ in range(size.bit_length() + 2):
-        holders = ring.with_owners(members, ring.holders(members, copies))
+        holders = snapshot_ring.with_owners(members, snapshot_ring.holders(members, copies))
         gone = {*covered_by_snapshots([member for member in members if member in leaving], holders)}
         assert all({*of_shard} - gone for of_shard in holders)
         members = [member for member in members if member not in gone]

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elaswave.errors import ConfigError
-from elaswave.state.rng import Streams, key_of
+from elaswave.state.rng_resharding import Streams, key_of
 
 SHAPE = (7, 5)
 

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import torch
 
-from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
-from elaswave.engines.layers.pipeline.copies import digest_of_tensor
-from elaswave.engines.layers.pipeline.messages import pack
-from elaswave.links import spans
+from elaswave.communicator import spans
+from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
+from elaswave.engines.pipeline.execution.messages import pack
+from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor
 from elaswave.script.data.batches import digest_of_batch
 from elaswave.script.variables.values import digest_of
 from elaswave.state import states

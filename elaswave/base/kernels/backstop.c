@@ -1,4 +1,4 @@
-/* Stops NCCL's operations while no thread of Python can run; `elaswave/links/backstop.py` explains it. */
+/* Stops NCCL's operations while no thread of Python can run; `elaswave/communicator/backstop.py` explains it. */
 
 #include <poll.h>
 #include <stdatomic.h>

@@ -26,6 +26,8 @@ from typing import Any, Protocol
 
 from elaswave.base import device
 from elaswave.base.grouping import grouped
+from elaswave.communicator.group import Group
+from elaswave.communicator.reports import digest_sums, exchange
 from elaswave.core.member import Member
 from elaswave.core.recheck import schedule
 from elaswave.core.recheck.entry import are_checks_on, bar_device
@@ -48,8 +50,6 @@ from elaswave.core.recheck.verdict import (
 )
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
 from elaswave.launch.command import tell_user
-from elaswave.links.group import Group
-from elaswave.links.reports import digest_sums, exchange
 from elaswave.run.event_fields import Wrong
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests

@@ -11,6 +11,7 @@ import torch
 from elaswave.base.clock import SYSTEM
 from elaswave.base.device_copies import fetch
 from elaswave.base.tensor_blocks import TensorBlock
+from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, find_undamaged
@@ -25,13 +26,12 @@ from elaswave.engines.deepspeed.state import (
     set_scalars,
 )
 from elaswave.errors import ConfigError
-from elaswave.links.group import Group
 from elaswave.state.checkpoint import export, folders, storage
 from elaswave.state.checkpoint.export import MODEL_FILE
 from elaswave.state.checkpoint.folders import Outcome, is_whole_archive
 from elaswave.state.checkpoint.manifests import RESUME_SETTING
 from elaswave.state.checkpoint.tensors import pieces
-from elaswave.state.zero.layout import Layout, Range, count, route
+from elaswave.state.zero.interleaved_layout import Layout, Range, count, route
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
 

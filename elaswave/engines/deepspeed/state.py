@@ -8,18 +8,18 @@ import torch
 
 from elaswave.base.tensor_blocks import ShardSlot, TensorBlock
 from elaswave.base.topology import View, failure_domains
+from elaswave.communicator.group import Group
 from elaswave.config import ZeroLayout
 from elaswave.core.collective_backend import gather_json, gather_rows, signed, unsigned
 from elaswave.core.engine import StepResult
 from elaswave.engines.deepspeed.engine import EngineProxy
 from elaswave.errors import ConfigError, CorruptState, Unrecoverable
-from elaswave.links.group import Group
 from elaswave.state.numerics.digests import combine, digest
-from elaswave.state.zero import ring
-from elaswave.state.zero.layout import Layout, route
-from elaswave.state.zero.pool import Pool, ShardCopy
+from elaswave.state.zero import snapshot_ring
+from elaswave.state.zero.interleaved_layout import Layout, route
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
+from elaswave.state.zero.snapshots import Pool, ShardCopy
 
 # `zero` is always DeepSpeed's ZeRO optimizer. It concatenates the parameters of a group, pads them, and splits them
 # into equal parts, one per rank.
@@ -191,7 +191,7 @@ class KeptLayout:
     scalars: dict[int, Any] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
 
-    def offers(self) -> tuple[ring.ShardOffer, ...]:
+    def offers(self) -> tuple[snapshot_ring.ShardOffer, ...]:
         """Return an offer for every complete shard that this worker can serve: its own, and its snapshots of others."""
         return self.pool.offers([version for version in self.own_shard.versions if version in self.scalars])
 
@@ -235,11 +235,11 @@ def find_newest_state(kept: Sequence[KeptLayout], group: Group, has_begun: bool)
     """
     rows = gather_json(group, [has_begun, [asdict(offer) for kept_layout in kept for offer in kept_layout.offers()]])
     offers = {
-        worker: [ring.ShardOffer(**fields) for fields in offered]
+        worker: [snapshot_ring.ShardOffer(**fields) for fields in offered]
         for worker, (_, offered) in zip(group.members, rows, strict=True)
     }
-    decision = ring.choose(offers)
-    if isinstance(decision, ring.LostState):
+    decision = snapshot_ring.choose(offers)
+    if isinstance(decision, snapshot_ring.LostState):
         if not any(member_has_begun for member_has_begun, _ in rows):
             return None
         raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no surviving worker has them")
@@ -381,7 +381,7 @@ class EngineState:
         def make_copy(shard: int) -> ShardCopy:
             return ShardCopy(layout.ranges(shard), kinds)
 
-        holders = ring.holders(failure_domains(view.members), self._num_copies)
+        holders = snapshot_ring.holders(failure_domains(view.members), self._num_copies)
         pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
         return KeptLayout(layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool)
 

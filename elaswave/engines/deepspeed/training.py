@@ -13,6 +13,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from elaswave.base.topology import View
+from elaswave.communicator.group import GroupSpec
 from elaswave.config import Config, Denormals
 from elaswave.core import speeds
 from elaswave.core.collective_backend import gather_json
@@ -27,10 +28,9 @@ from elaswave.engines.deepspeed import checkpoints, engine
 from elaswave.engines.deepspeed.settings import Batch, batch_of, settings_for_ranks
 from elaswave.engines.deepspeed.state import EngineState, layout_of
 from elaswave.errors import Unrecoverable
-from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
 from elaswave.run.events import Phase, StepPart
-from elaswave.state.zero.ring import with_owners
+from elaswave.state.zero.snapshot_ring import with_owners
 
 
 class EngineSpeeds(Speeds):

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.device_copies import untracked
+from elaswave.communicator.group import Group
+from elaswave.communicator.spans import Messages
+from elaswave.communicator.torch_group import TorchGroup
 from elaswave.core.collective_backend import Carrying, Via
-from elaswave.links.group import Group
-from elaswave.links.spans import Messages
-from elaswave.links.torch_group import TorchGroup
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from elaswave.base.log import log
+from elaswave.communicator.group import Group
 from elaswave.config import Numerics
 from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
@@ -20,7 +21,6 @@ from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
 from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.errors import ConfigError
-from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints
 from elaswave.script.loop.state import script_state_of
 from elaswave.state import states
@@ -29,7 +29,7 @@ from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import Manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
 from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
-from elaswave.state.zero.layout import Layout
+from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from elaswave.base.device import CPU
+from elaswave.communicator.group import Group
+from elaswave.communicator.spans import Messages
 from elaswave.engines.sharded.guards import check_same_block
 from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.side_stream import PostedMessages
 from elaswave.errors import ConfigError, PeerLost
-from elaswave.links.group import Group
-from elaswave.links.spans import Messages
 from elaswave.script.assigned import assigned
 from elaswave.state.numerics.collectives import CollectiveGroup
 

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
+from elaswave.communicator.reports import digest_sums, sparse_rows
 from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.committed import state_digest_entry
 from elaswave.engines.sharded.flat_shards import pack_into, pieces_of
 from elaswave.engines.sharded.frozen import FrozenShard, changed_numbers
 from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.shard_versions import ShardVersion
-from elaswave.links.reports import digest_sums, sparse_rows
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests
 

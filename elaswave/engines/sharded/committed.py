@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from elaswave.communicator.reports import Summary, concatenation, exchange
 from elaswave.core.checkpoints import writers_of
 from elaswave.engines.sharded.copy_routes import CopyRoute, copy_routes
 from elaswave.engines.sharded.flat_shards import pieces_of
@@ -19,7 +20,6 @@ from elaswave.engines.sharded.shard_versions import ShardVersion, whole_digest_o
 from elaswave.engines.sharded.snapshots import Snapshots
 from elaswave.engines.sharded.split_state import SplitState, split_state
 from elaswave.engines.sharded.torch_patches import detaching_locally
-from elaswave.links.reports import Summary, concatenation, exchange
 from elaswave.script.loop.state import state_of
 from elaswave.state.sharded_leaves import ShardedLeaf
 

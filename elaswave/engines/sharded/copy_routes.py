@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from elaswave.engines.sharded.grid import Grid
-from elaswave.state.zero import ring
+from elaswave.state.zero import snapshot_ring
 
 
 def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, ...]]:
@@ -17,11 +17,11 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
     shard_numbers = (
         [grid.coordinates(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
     )
-    holder_groups = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
+    holder_groups = snapshot_ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
     num_within = max(0, copies + 1 - len(holder_groups))
     chosen = list[tuple[int, ...]]()
     for first, others in zip(range(0, grid.size, grid.partners), holder_groups, strict=True):
-        for place, places in enumerate(ring.holders(domains[first : first + grid.partners], num_within)):
+        for place, places in enumerate(snapshot_ring.holders(domains[first : first + grid.partners], num_within)):
             chosen.append((*(group * grid.partners + place for group in others), *(first + other for other in places)))
     return chosen
 

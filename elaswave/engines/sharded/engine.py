@@ -20,6 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
+from elaswave.communicator.group import Group, GroupSpec
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -59,7 +60,6 @@ from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
 from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
-from elaswave.links.group import Group, GroupSpec
 from elaswave.run.run_folder import fix_places
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.kind import Driver

@@ -9,8 +9,8 @@ As in `served_check`, a difference only makes all workers recompute another work
 
 from typing import TYPE_CHECKING
 
+from elaswave.communicator.reports import digest_sums
 from elaswave.engines.sharded.parts import EnginePart
-from elaswave.links.reports import digest_sums
 from elaswave.state.numerics.digests import combine
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device_copies import Read, fetch_all
+from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json, gather_rows, signed
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, leaf_of, local_of, local_shard_of, rows_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
@@ -28,7 +29,6 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.mapped_loading import source_regions
 from elaswave.errors import Differs, Unrecoverable
-from elaswave.links.group import Group
 from elaswave.state.mapped_tensors import FileRegion, bytes_of
 from elaswave.state.numerics.digests import Digests, Form, Piece, combine, digest, digest_of_all, flat, form_of
 from elaswave.state.sharded_leaves import ShardedLeaf

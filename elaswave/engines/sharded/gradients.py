@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, cast
 from torch import nn
 
 from elaswave.base.device_copies import PendingRead
+from elaswave.communicator.group import Group
 from elaswave.config import Numerics
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums, axes_with_direct_sends
 from elaswave.errors import PeerLost
-from elaswave.links.group import Group
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.rank_gradients import RETAINED_MAX

@@ -9,12 +9,12 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import Notices, log
+from elaswave.communicator.group import Group
 from elaswave.core.member import Member
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import all_dtensors, is_watched, memory_of, point_to, watch_use
 from elaswave.engines.sharded.fsdp.units import name_of_module
 from elaswave.errors import LaunchError, NotElastic, with_remedy
-from elaswave.links.group import Group
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:

@@ -12,6 +12,7 @@ from elaswave.base import device as devices
 from elaswave.base import limits
 from elaswave.base.log import worker_log
 from elaswave.base.topology import MACHINE_DIGITS
+from elaswave.communicator.torch_group import resolve
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
@@ -22,7 +23,6 @@ from elaswave.engines.sharded.memory import ModelSize, connection_bytes
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.torch_group import resolve
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -8,11 +8,11 @@ from typing import Any
 import torch.distributed as dist
 
 from elaswave.base.grouping import grouped
+from elaswave.communicator.group import GroupSpec
 from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.errors import Differs
-from elaswave.links.group import GroupSpec
 
 
 class Placement(SnapshotPart):

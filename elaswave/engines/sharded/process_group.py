@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
+from elaswave.communicator.process_group import OPERATIONS, ElasticProcessGroup, completed_work
+from elaswave.communicator.spans import Messages
 from elaswave.engines.sharded.carried_group import CarriedGroup
 from elaswave.engines.sharded.fsdp.default_group import in_backward, name_of_group
 from elaswave.engines.sharded.grid import ALL
 from elaswave.engines.sharded.side_stream import PostedMessages, run_beside
 from elaswave.errors import NotElastic, PeerLost
-from elaswave.links.process_group import OPERATIONS, ElasticProcessGroup, completed_work
-from elaswave.links.spans import Messages
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -15,7 +15,7 @@ from elaswave.config import ZeroLayout
 from elaswave.engines.sharded.fsdp.dtensors import rows_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.state.sharded_leaves import ShardedLeaf
-from elaswave.state.zero.layout import Layout, Transfer
+from elaswave.state.zero.interleaved_layout import Layout, Transfer
 
 
 def unit_sizes(leaves: Sequence[ShardedLeaf]) -> tuple[int, ...]:

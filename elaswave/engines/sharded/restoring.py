@@ -24,7 +24,7 @@ from elaswave.engines.sharded.shard_versions import ShardVersion, newest
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.state import states
 from elaswave.state.sharded_leaves import marked_leaves
-from elaswave.state.zero import ring
+from elaswave.state.zero import snapshot_ring
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -89,10 +89,10 @@ class Restorer(SnapshotPart):
         self._loop.move_to(draft.step)
         return reports
 
-    def choose_state(self, reports: Sequence[dict[str, Any]], why_lost: str) -> ring.RestorePlan:
+    def choose_state(self, reports: Sequence[dict[str, Any]], why_lost: str) -> snapshot_ring.RestorePlan:
         """Return the plan to restore the newest complete state; without one, await a worker, restart, or raise."""
         decision = newest(self._loop.workers.ids, reports)
-        if isinstance(decision, ring.LostState):
+        if isinstance(decision, snapshot_ring.LostState):
             if self._loop.workers.all_begin:
                 self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same shard
             if self._member.training_index and not have_snapshots(reports):
@@ -102,7 +102,7 @@ class Restorer(SnapshotPart):
         return decision
 
     def _fetch(
-        self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]
+        self, decision: snapshot_ring.RestorePlan, reports: Sequence[dict[str, Any]]
     ) -> tuple[ShardVersion, torch.Tensor, int | None]:
         """Fetch the chosen state for the present grid. Collective.
 
@@ -134,7 +134,7 @@ class Restorer(SnapshotPart):
         draft = replace(draft, step=decision.version, weights_digest=weights_digest)
         return draft, self._snapshots.reshard(snapshot, draft, decision, offered), digest
 
-    def _can_copies_wait(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> bool:
+    def _can_copies_wait(self, decision: snapshot_ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> bool:
         """Return whether copying the resharded snapshot to other workers can wait until the next commit.
 
         That commit sends new copies in any case. Until then the old copies serve, if they protect as well.

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from elaswave.communicator.group import Group
 from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import PeerLost
-from elaswave.links.group import Group
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.kind import Driver
 from elaswave.state import states

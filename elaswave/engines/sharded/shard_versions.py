@@ -17,8 +17,8 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.resharding import layout
 from elaswave.state.numerics.digests import Digests, Piece, combine
 from elaswave.state.sharded_leaves import ShardedLeaf
-from elaswave.state.zero import ring
-from elaswave.state.zero.layout import Layout
+from elaswave.state.zero import snapshot_ring
+from elaswave.state.zero.interleaved_layout import Layout
 
 
 @lru_cache(maxsize=4)
@@ -115,17 +115,21 @@ def whole_digest_of(digests: Sequence[int], grid: Grid) -> int | None:
     return replica_digests.pop() if len(replica_digests) == 1 else None
 
 
-def newest(worker_ids: Sequence[str], reports: Sequence[Mapping[str, Any]]) -> ring.RestorePlan | ring.LostState:
+def newest(
+    worker_ids: Sequence[str], reports: Sequence[Mapping[str, Any]]
+) -> snapshot_ring.RestorePlan | snapshot_ring.LostState:
     """Choose the newest state of which the members have all shards, and whose copies were complete on all.
 
     `reports`: a report of each member. `has` lists the states that it holds, and `agreed` the keys of the states that
     it knows to be complete.
     """
     agreed = {tuple(key) for report in reports for key in report["agreed"]}
-    return ring.choose(
+    return snapshot_ring.choose(
         {
             worker: [
-                ring.ShardOffer(layout_epoch=cut, num_shards=size, shard=shard, version=step, owner=shard == own_part)
+                snapshot_ring.ShardOffer(
+                    layout_epoch=cut, num_shards=size, shard=shard, version=step, owner=shard == own_part
+                )
                 for step, cut, size, own_part, *shards in report["has"]
                 if (step, cut) in agreed
                 for shard in shards

@@ -12,7 +12,7 @@ from torch.futures import Future
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import record_event
-from elaswave.links.process_group import completed_work
+from elaswave.communicator.process_group import completed_work
 
 
 @cache

@@ -18,6 +18,7 @@ import torch
 
 from elaswave.base.device_copies import finish_reads
 from elaswave.base.log import worker_log
+from elaswave.communicator.reports import read_row
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.grid import Grid
@@ -25,9 +26,8 @@ from elaswave.engines.sharded.host_shards import Handle, ShardMemory
 from elaswave.engines.sharded.resharding import grid_of_parts, layout, transfers_of
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.engines.sharded.transit import Transit
-from elaswave.links.reports import read_row
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
-from elaswave.state.zero.ring import RestorePlan
+from elaswave.state.zero.snapshot_ring import RestorePlan
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

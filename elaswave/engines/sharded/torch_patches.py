@@ -21,8 +21,8 @@ from torch.nn.utils import clip_grad
 
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.patches import Patch
+from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
-from elaswave.links.process_group import ElasticProcessGroup
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors

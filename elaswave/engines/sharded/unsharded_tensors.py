@@ -16,11 +16,11 @@ import torch
 import torch.distributed as dist
 
 from elaswave.base.kernels import in_torch, loops
+from elaswave.communicator.reports import Summary
 from elaswave.engines.sharded.fsdp.dtensors import local_of
 from elaswave.engines.sharded.fsdp.unit_collectives import AllGather
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.errors import NotElastic
-from elaswave.links.reports import Summary
 from elaswave.script.assigned import assigned
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat

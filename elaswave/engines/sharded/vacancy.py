@@ -26,7 +26,7 @@ from elaswave.engines.sharded.checkpoints import ServedParts
 from elaswave.engines.sharded.grid import lacking_ranks
 from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import Fenced, PeerLost
-from elaswave.state.zero.ring import RestorePlan
+from elaswave.state.zero.snapshot_ring import RestorePlan
 
 LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
 

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
-from elaswave.engines.layers.pipeline.copies import copy_of
+from elaswave.engines.pipeline.execution.module_copies import copy_of
+from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
 from elaswave.errors import ConfigError
 
 LossOfMean = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]

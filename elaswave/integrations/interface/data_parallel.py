@@ -23,7 +23,7 @@ from torch.utils.data import (
 )
 
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 DROPS_ROUND = "drop_last drops the samples that don't fill a batch on every worker"
 SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the full number of accumulated batches"

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from elaswave.base.patches import Patch
+from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.peer_objects import PeerUnpickler
 from elaswave.integrations.interface.places import Place
@@ -24,7 +25,6 @@ from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, Ran
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import replace_everywhere
-from elaswave.links.process_group import ElasticProcessGroup
 
 DEFAULT_GROUP = Patch(
     name="default-group",

@@ -28,6 +28,7 @@ import torch
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
+from elaswave.communicator.tree_gather import VALUE_BYTES_MAX
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.errors import ConfigError, DeadlineExceeded, NotElastic, PeerLost
@@ -38,7 +39,6 @@ from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.node_client import given_local_rank, rank_variables
-from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
 from elaswave.script.loop.last_step import restart_from_last_step
 from elaswave.script.loop.loop import Loop

@@ -16,7 +16,7 @@ from elaswave.script.data.order import length_of
 from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import compared
-from elaswave.state.rng import GLOBAL_GENERATORS, SavedStates, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, SavedStates, restoring
 
 __all__ = [
     "LoaderHook",

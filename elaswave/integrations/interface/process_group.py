@@ -29,13 +29,13 @@ from torch.distributed import distributed_c10d as c10d
 from torch.utils._pytree import tree_structure
 
 from elaswave.base.patches import Patch
+from elaswave.communicator.process_group import Tensors, completed_work
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.reductions import SLICE_ELEMENTS, in_slices, reduced, reduction_of
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.integrations.interface.world import World
 from elaswave.launch.launch_settings import adopt_timeout
-from elaswave.links.process_group import Tensors, completed_work
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.passes import Combine, copy_of
 from elaswave.state import states

@@ -32,7 +32,7 @@ from elaswave.integrations.lightning.package import (
 )
 from elaswave.integrations.lightning.world import InWorld, name_backend, run_reduction, seed_of_lightning
 from elaswave.job import Job
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 FABRIC_SCHEDULER = Patch(
     name="fabric-scheduler",

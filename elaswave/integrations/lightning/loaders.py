@@ -32,7 +32,7 @@ from elaswave.integrations.lightning.package import (
 )
 from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.script.data.order import length_of
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 SEVERAL_LOADERS = (
     "a step takes its batches from one",

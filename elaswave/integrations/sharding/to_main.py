@@ -8,9 +8,9 @@ import torch
 from torch.distributed import distributed_c10d
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from elaswave.communicator import tree
+from elaswave.communicator.group import Group
 from elaswave.engines.sharded.gathered import is_gathered
-from elaswave.links import tree
-from elaswave.links.group import Group
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -36,6 +36,7 @@ from urllib.parse import urlsplit
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log, worker_log
+from elaswave.communicator.torch_group import RUNTIME_CONNECT
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.runtime import Runtime, longest_wait_s
@@ -43,7 +44,6 @@ from elaswave.integrations.trl import calls
 from elaswave.integrations.trl.calls import ServerLost
 from elaswave.integrations.trl.server import Client, Server, Weights, WrongWeights
 from elaswave.job import Job
-from elaswave.links.torch_group import RUNTIME_CONNECT
 from elaswave.run import event_fields
 from elaswave.script.assigned import assigned
 

@@ -19,9 +19,9 @@ from elaswave.lab.bench.jobs import run_python
 from elaswave.lab.bench.result import PROGRESS, Result, as_json, at_least, at_most, holds, machine, spread, summary
 from elaswave.lab.playback import setup
 from elaswave.launch.launch_settings import free_port
-from elaswave.run.monitor.comparison import Verdict, compare
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.comparison import Verdict, compare
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
 
 MODULE = "elaswave.lab.bench.accelerator_parts"
 TORCHRUN = ("-m", "torch.distributed.run")

@@ -41,18 +41,18 @@ from elaswave.base import device as devices
 from elaswave.base import device_copies
 from elaswave.base.clock import Deadline
 from elaswave.base.kernels import in_torch, loops
+from elaswave.communicator import device_group
+from elaswave.communicator.group import Group
+from elaswave.communicator.spans import Spans
 from elaswave.config import Collectives, Config, Numerics, from_mapping
-from elaswave.engines.layers.build import optimizer_maker
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.build import build_model
 from elaswave.job import Job, loop_of
 from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, half_dtype, strained_loop
 from elaswave.lab.bench.attempts import attempts_made
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links import device_group
-from elaswave.links.group import Group
-from elaswave.links.spans import Spans
 from elaswave.state.numerics.threads import pin_threads
 
 TIMES = 5

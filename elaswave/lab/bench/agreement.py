@@ -6,13 +6,13 @@ The links are real, over TCP. Each member sends what a whole subtree of a larger
 import time
 from statistics import median
 
+from elaswave.communicator import dynamic as meshes
+from elaswave.communicator.group import Group
+from elaswave.communicator.reports import concatenation, exchange, maxima
+from elaswave.communicator.tree import CHILDREN_MAX
 from elaswave.config import Transport
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.repair import world
-from elaswave.links import mesh as meshes
-from elaswave.links.group import Group
-from elaswave.links.reports import concatenation, exchange, maxima
-from elaswave.links.tree import CHILDREN_MAX
 
 MEMBERS = CHILDREN_MAX + 1
 SUBTREES = (1, 455)  # workers that each member stands for: 9 and 4,095 in all

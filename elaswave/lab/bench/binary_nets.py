@@ -16,12 +16,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from elaswave.continual import binary
+from elaswave.continual.binary import FieldAdam, beta_at, preactivation
+from elaswave.continual.tasks import Stream, Task
 from elaswave.lab.bench.continual import Experiment, judged
 from elaswave.lab.bench.perceptrons import Learner, Run, descend, follow, loss_of
 from elaswave.lab.bench.result import at_least, at_most, summary
-from elaswave.lab.continual import binary
-from elaswave.lab.continual.binary import FieldAdam, beta_at, preactivation
-from elaswave.lab.continual.tasks import Stream, Task
 
 BATCH = 64
 EPOCHS = 12

@@ -25,8 +25,8 @@ from elaswave.lab.bench import train
 from elaswave.lab.bench.conductor import Conductor
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.schedules import FaultSchedule, random_faults
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
 
 STEPS = 24
 RUN_TIMEOUT_S = 300.0

@@ -16,6 +16,8 @@ from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, lost_between
 from elaswave.cli.arguments import int_at_least
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.group import GroupSpec
 from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import job_secret
@@ -36,8 +38,6 @@ from elaswave.lab.bench.result import (
     summary,
 )
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.links.group import GroupSpec
-from elaswave.links.mesh import Mesh
 
 PARTS = ("recovery", "collectives", "freed")
 TIMEOUT_S = 60.0

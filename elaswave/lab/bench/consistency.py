@@ -19,7 +19,7 @@ from elaswave.lab.bench.deviation import Behaviour, deviation
 from elaswave.lab.bench.miniature import Starter
 from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, summary
 from elaswave.lab.simulator.goodput import OURS
-from elaswave.run.monitor.history import History
+from elaswave.reports.history import History
 
 RUNS = 20
 FAULTS = 200

@@ -11,13 +11,13 @@ from elaswave.lab.bench import fine_tuning, jobs, sizes, train
 from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
 from elaswave.lab.bench.sizes import STATE_BYTES, WEIGHT_BYTES
 from elaswave.launch.launch_settings import SPARES_VARIABLE, free_port
+from elaswave.reports.recoveries import recoveries
+from elaswave.reports.runs import read_history
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.runs import read_history
 
 
 class ElasWaveJob(LoggedJob):

@@ -8,7 +8,7 @@ decay, by the sum of both tasks' final accuracies with seeds 1 and 2. By the sam
 four, and CLASSP's threshold is the best power of ten from 1e-8 to 1e-3. To count the share of the 8,970 weights that
 CLASSP changes in a step, save this as `counted.py`:
 
-    from elaswave.lab.continual.classp import CLASSP
+    from elaswave.continual.classp import CLASSP
 
     class Counted(CLASSP):
         def update(self, weight, *others):
@@ -43,11 +43,11 @@ from rich.table import Table
 from rich.text import Text
 
 from elaswave.cli.arguments import int_at_least
+from elaswave.continual import mnist, tasks
+from elaswave.continual.tasks import Interval, Stream, interval, paired, scores
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import perceptrons
 from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_table, at_least, at_most, gathered, summary
-from elaswave.lab.continual import mnist, tasks
-from elaswave.lab.continual.tasks import Interval, Stream, interval, paired, scores
 from elaswave.launch.bootstrap import die_with_parent
 
 

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from elaswave.continual.classp import CLASSP
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.result import Target, at_least, at_most, gathered, summary
-from elaswave.lab.continual.classp import CLASSP
 
 MODEL = "distilbert/distilgpt2"
 TARGET = "c_attn"  # queries, keys and values: PEFT's default for this model
@@ -186,7 +186,7 @@ def learn(model: Any, memory: Memory, lesson: Lesson, setting: Setting, steps_ma
     """
     from peft import LoraConfig, inject_adapter_in_model
 
-    from elaswave.lab.continual.lora import ElasticAdapters
+    from elaswave.continual.lora import ElasticAdapters
 
     ewc = None
     if setting.is_classp:

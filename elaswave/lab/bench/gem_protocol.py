@@ -18,15 +18,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from elaswave.continual import mnist
+from elaswave.continual.binary import FieldAdam
+from elaswave.continual.ewc import EWC, mean_squares
+from elaswave.continual.gem import EpisodicMemory
+from elaswave.continual.tasks import CLASSES, Stream, Task
 from elaswave.lab.bench import binary_nets, perceptrons
 from elaswave.lab.bench.continual import Experiment, judged
 from elaswave.lab.bench.perceptrons import Learner, Run, Setting, follow, logits, loss_of
 from elaswave.lab.bench.result import PROGRESS, at_most, spread
-from elaswave.lab.continual import mnist
-from elaswave.lab.continual.binary import FieldAdam
-from elaswave.lab.continual.ewc import EWC, mean_squares
-from elaswave.lab.continual.gem import EpisodicMemory
-from elaswave.lab.continual.tasks import CLASSES, Stream, Task
 
 BATCH = 10
 WIDTHS = (mnist.PIXELS, 100, 100, CLASSES)

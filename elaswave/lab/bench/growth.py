@@ -27,7 +27,7 @@ from elaswave.lab.bench.long_run_scripts import FRONT_ENDS
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, gathered, spread, summary
 from elaswave.lab.bench.worker_costs import meter_path, read_meters
-from elaswave.run.monitor.history import config_toml
+from elaswave.reports.history import config_toml
 
 TIMES = 10
 WORKERS = 3

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.build import adapt, penalty
-from elaswave.engines.layers.models.transformer import GPT
+from elaswave.continual.ewc import mean_squares
+from elaswave.engines.pipeline.models.build import adapt, penalty
+from elaswave.engines.pipeline.models.transformer import GPT
 from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.result import Target, at_least, at_most, gathered, summary
-from elaswave.lab.continual.ewc import mean_squares
 
 ROWS = 256
 VOCABULARY = 32

@@ -21,7 +21,7 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, ZeroLayout, from_mapping
 from elaswave.control.detector import Timeouts
 from elaswave.core.recovery import rearrange
-from elaswave.engines.layers.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import connect_job

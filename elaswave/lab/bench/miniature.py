@@ -28,10 +28,10 @@ from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.worker import arrival, successor
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
 
 SECRET = "0123456789abcdef0123456789abcdef"
 STACKS = "elaswave.lab.bench.stacks"

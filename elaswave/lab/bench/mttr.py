@@ -79,11 +79,11 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
+from elaswave.reports.charts import SEGMENTS
+from elaswave.reports.history import config_toml
+from elaswave.reports.recoveries import recoveries
 from elaswave.run import run_folder
 from elaswave.run.events import Phase, phase_title
-from elaswave.run.monitor.charts import SEGMENTS
-from elaswave.run.monitor.history import config_toml
-from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.run_folder import EVENTS_FOLDER
 
 # Tables of what faults have cost: one line per fault, with the two events that its figure lies between.

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.config import Config, Model
-from elaswave.engines.layers.models.transformer import LayerSpec
+from elaswave.engines.pipeline.models.transformer import LayerSpec
 
 HEADS = 4
 HALF_SPEED = signal.SIGRTMIN + 1

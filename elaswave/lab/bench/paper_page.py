@@ -8,8 +8,8 @@ from elaswave.lab.bench import throughput_jobs as jobs
 from elaswave.lab.bench.paper_claims import HEADER, Claim, Stored, kills_by_size
 from elaswave.lab.bench.result import TARGETS_HEADER, Metrics, machine_text, target_rows
 from elaswave.lab.bench.throughput import OURS
-from elaswave.run.monitor.charts import LEGEND, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
-from elaswave.run.monitor.markup import Markup, collapsible, document, el, empty, section, table
+from elaswave.reports.charts import LEGEND, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
+from elaswave.reports.markup import Markup, collapsible, document, el, empty, section, table
 
 TITLE = "The paper's claims, measured again"
 LEAD = (

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import EWC, mean_squares
-from elaswave.lab.continual.tasks import STREAMS, Stream, Task, scores
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import EWC, mean_squares
+from elaswave.continual.tasks import STREAMS, Stream, Task, scores
 
 EXACT = "exact"
 BATCH_MEAN = "batch_mean"

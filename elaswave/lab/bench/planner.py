@@ -11,9 +11,9 @@ import numpy as np
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.engines.layers.planner.plan import cut
-from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.dvfs import ClockProfile
+from elaswave.engines.pipeline.planner.plan import cut
+from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, complete, spread, summary
 from elaswave.lab.simulator import pipeline
 from elaswave.lab.simulator.workload import ClockOptions, bound, drop_replicas, fluid_cuts, loads_of, plan_at_scale

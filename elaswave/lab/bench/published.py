@@ -9,7 +9,7 @@ import numpy as np
 
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
-from elaswave.engines.layers.planner.scheduler import POLICIES
+from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.lab.bench.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, HOUR_S, Cluster, failures
 from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, live

@@ -10,7 +10,7 @@ from functools import cache
 from elaswave.base.formatting import size
 from elaswave.base.host_memory import MemoryGauge
 from elaswave.config import Config, from_mapping
-from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.errors import BenchError
 
 LAYERS = 8

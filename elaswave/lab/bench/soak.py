@@ -28,13 +28,13 @@ from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Result, at_least, at_most, summary
 from elaswave.lab.bench.vitals import Sample, growth, sample_process
 from elaswave.launch import launch_settings
+from elaswave.reports.history import build_history
+from elaswave.reports.recoveries import MeasuredRecovery, recoveries
+from elaswave.reports.state import RunState
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Phase, Recorder
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.recoveries import MeasuredRecovery, recoveries
-from elaswave.run.monitor.state import RunState
 
 NODES = 2
 WORKERS = 4

@@ -16,12 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.config import Config, Model
-from elaswave.engines.layers.models.transformer import LayerSpec
-from elaswave.errors import ConfigError
-from elaswave.lab.bench.continual import Experiment
-from elaswave.lab.bench.perceptrons import descend
-from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios, summary
-from elaswave.lab.continual.generator import (
+from elaswave.continual.generator import (
     NUDGE,
     Objective,
     Restyling,
@@ -32,7 +27,12 @@ from elaswave.lab.continual.generator import (
     semantic_variations,
     trainable_copy,
 )
-from elaswave.lab.continual.tasks import scikit_learn
+from elaswave.continual.tasks import scikit_learn
+from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.errors import ConfigError
+from elaswave.lab.bench.continual import Experiment
+from elaswave.lab.bench.perceptrons import descend
+from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios, summary
 
 SIDE = 8
 PIXELS = 64

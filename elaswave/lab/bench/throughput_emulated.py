@@ -14,21 +14,21 @@ from typing import Any
 
 import torch
 
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import PendingMessage
 from elaswave.config import Config, Schedule, Transport
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.build import build_stage
-from elaswave.engines.layers.engine import operations_of
-from elaswave.engines.layers.pipeline.executor import Executor, Operation
-from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.planner.scheduler import POLICIES, Policy
+from elaswave.engines.pipeline.build import build_stage
+from elaswave.engines.pipeline.engine import operations_of
+from elaswave.engines.pipeline.execution.executor import Executor, Operation
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.planner.plan import Plan
+from elaswave.engines.pipeline.planner.scheduler import POLICIES, Policy
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.paced import Blocks, Vectors
 from elaswave.lab.bench.repair import world
 from elaswave.lab.simulator.pipeline import Grid, Overheads, step_time
-from elaswave.links.group import Group
-from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import StepPart
 
 WIDTH = 16

@@ -17,8 +17,8 @@ from typing import Any
 
 from elaswave.base.grouping import grouped
 from elaswave.config import Config, Schedule, from_mapping, load_command
-from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.layers.governor import Governor
+from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
@@ -31,9 +31,9 @@ from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS
 from elaswave.lab.bench.throughput import OURS, WITH_DVFS
 from elaswave.lab.simulator.pipeline import Grid
+from elaswave.reports.history import config_toml
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
-from elaswave.run.monitor.history import config_toml
 
 HEALTHY = "healthy"
 STRAGGLER = "one at half speed"

@@ -45,7 +45,7 @@ def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tup
     if word != "layers":
         options = {"config": config.model_dump(mode="json"), "folder": str(folder), **more}
         return (__name__, word), {TOLD: json.dumps(options)}
-    from elaswave.run.monitor.history import config_toml
+    from elaswave.reports.history import config_toml
 
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "layers.toml"

@@ -26,9 +26,9 @@ from torch.utils.data import DataLoader, TensorDataset
 from elaswave.base.log import worker_log
 from elaswave.config import Config, Numerics
 from elaswave.control.detector import Timeouts
-from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join

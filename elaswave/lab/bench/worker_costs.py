@@ -12,14 +12,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from elaswave.communicator import torch_group
+from elaswave.communicator.inbox import Inbox
+from elaswave.communicator.link import HEADER_BYTES, Frame, FrameKind, Link
 from elaswave.errors import BenchError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import Target, at_most, paired_ratios, spread
-from elaswave.links import torch_group
-from elaswave.links.inbox import Inbox
-from elaswave.links.link import HEADER_BYTES, Frame, FrameKind, Link
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 KINDS = ("loop", "sharded", "HSDP", "pipeline")

@@ -11,12 +11,12 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
 from elaswave.config import Config
-from elaswave.engines.layers.build import MicroBatches
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
-from elaswave.engines.layers.models.transformer import set_streams
-from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.state.rng import Streams
+from elaswave.engines.pipeline.build import MicroBatches
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.models.transformer import set_streams
+from elaswave.state.rng_resharding import Streams
 
 
 class WholeModel(nn.Module):

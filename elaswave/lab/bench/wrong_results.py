@@ -13,8 +13,8 @@ from elaswave.config import Elasticity
 from elaswave.errors import BenchError
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Measured, Target, at_least, at_most
-from elaswave.run.monitor.history import History
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
 
 SCRIPT = "elaswave.lab.bench.checked_loop"
 WORKERS = 3

@@ -15,10 +15,10 @@ from elaswave.cli.arguments import Parser
 from elaswave.config import Config, load
 from elaswave.control.detector import Timeouts
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.dvfs.build import NOMINAL_MHZ
-from elaswave.engines.layers.footprint import footprint_of
-from elaswave.engines.layers.planner.frequency import profile_of as clocks_of
-from elaswave.engines.layers.planner.scheduler import check_stages
+from elaswave.engines.pipeline.dvfs.backends import NOMINAL_MHZ
+from elaswave.engines.pipeline.footprint import footprint_of
+from elaswave.engines.pipeline.planner.dvfs import profile_of as clocks_of
+from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.faults.trace import read_trace
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, Cluster, SpotCapacity, is_beyond_limit

@@ -16,6 +16,11 @@ import torch
 from elaswave.base import device, topology
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
+from elaswave.communicator import dynamic, guard, torch_group
+from elaswave.communicator.agreements import Merge
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.spans import Spans, equal_spans
 from elaswave.core import collective_backend, joining
 from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.host_shards import Handle, ShardMemory
@@ -26,14 +31,9 @@ from elaswave.lab.playback.recorded_device import TRACE, polling, replace
 from elaswave.lab.playback.setup import Setup
 from elaswave.lab.playback.trace import Kind
 from elaswave.launch.worker import foreign_launcher
-from elaswave.links import guard, mesh, torch_group
-from elaswave.links.agreements import Merge
-from elaswave.links.group import Group
-from elaswave.links.inbox import PendingMessage
-from elaswave.links.spans import Spans, equal_spans
 from elaswave.script.loop import shared_batches
 from elaswave.script.loop.engine import LoopEngine
-from elaswave.state.zero import ring
+from elaswave.state.zero import snapshot_ring
 
 AGREEMENTS_MAX = 200  # in a row
 CALLS_OF_TRITON = 100  # in Python, for a launch; assumed
@@ -107,7 +107,7 @@ class MirroredGroup(Group):
         return False
 
 
-class MirroredMesh(mesh.Mesh):
+class MirroredMesh(dynamic.Mesh):
     """A mesh that opens no connections, and records its waits for the device."""
 
     def request_link(self, peer: str) -> None:
@@ -201,7 +201,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
     replace(foreign_launcher, "refuse_separate_copies", lambda: None)  # this process stands for all
     replace(device, "choose", lambda *_: DEVICE)
-    replace(mesh, "Group", MirroredGroup)
+    replace(dynamic, "Group", MirroredGroup)
     replace(joining, "Mesh", MirroredMesh)
     replace(joining, "SoloClient", _client_of(setup))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
@@ -235,13 +235,13 @@ def _let_each_begin_with_its_state() -> None:
 
     Mirrored workers can't join later, and each would otherwise offer the shard of the first worker.
     """
-    choose = ring.choose
+    choose = snapshot_ring.choose
 
-    def choose_with_all(offers: Mapping[str, Sequence[ring.ShardOffer]]) -> Any:
+    def choose_with_all(offers: Mapping[str, Sequence[snapshot_ring.ShardOffer]]) -> Any:
         by_rank = enumerate(offers.items())
         return choose({worker: [changed(offer, shard=rank) for offer in held] for rank, (worker, held) in by_rank})
 
-    replace(ring, "choose", choose_with_all)
+    replace(snapshot_ring, "choose", choose_with_all)
     replace(LoopEngine, "initial_members", lambda _, worker_ids: worker_ids)
 
 

@@ -4,7 +4,7 @@ The constants are medians of three runs. They give 0.9 ms for 8 workers, 1.8 for
 The simulator charges ElasWave two agreements in each step, and the other policies none.
 """
 
-from elaswave.links.tree import CHILDREN_MAX
+from elaswave.communicator.tree import CHILDREN_MAX
 
 LEVEL_S = 8.8e-4  # a member of the tree receives, merges and answers the reports of its children
 PER_WORKER_S = 1.2e-6  # what the first member does for each worker's batch

@@ -16,7 +16,7 @@ from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, Wo
 from elaswave.control.size import SUPPORTED_NODES, SUPPORTED_WORKERS, why_too_large
 from elaswave.errors import ConfigError, ElasWaveError
 from elaswave.faults.trace import Trace
-from elaswave.state.zero import ring
+from elaswave.state.zero import snapshot_ring
 
 # What goes wrong in a cluster, and when: drawn once from rates, the same for every policy. Failures of devices and
 # racks, and slow phases, are Poisson processes; repairs take an exponential time.
@@ -307,5 +307,5 @@ def _state_lost(cluster: Cluster, copies: int, alive: np.ndarray, hit: Sequence[
         return False
     ranks = np.flatnonzero(alive)
     gone = np.isin(ranks, hit)
-    holders = ring.holders([f"node {cluster.node_of(rank)}" for rank in ranks.tolist()], copies)
+    holders = snapshot_ring.holders([f"node {cluster.node_of(rank)}" for rank in ranks.tolist()], copies)
     return any(gone[owner] and gone[list(others)].all() for owner, others in enumerate(holders))

@@ -14,8 +14,8 @@ from rich.text import Text
 
 from elaswave.control.detector import Timeouts
 from elaswave.core.choice import Choice, Outlook, decide
-from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.engines.layers.planner.plan import PASSES
+from elaswave.engines.pipeline.planner.dvfs import ClockProfile
+from elaswave.engines.pipeline.planner.plan import PASSES
 from elaswave.faults.trace import best_fixed_size
 from elaswave.lab.policies import TITLES
 from elaswave.lab.simulator.agreement import agreement_s
@@ -111,7 +111,7 @@ class Account:
     def energy_j(self, clocks: ClockProfile, devices_per_worker: int = 1) -> float:
         """Return the joules that the devices used: static power while present, and dynamic power while computing.
 
-        P = Ps + Pd at the nominal clock, as in `planner.frequency`; a device that is down takes nothing.
+        P = Ps + Pd at the nominal clock, as in `planner.dvfs`; a device that is down takes nothing.
         """
         watts = clocks.power_w(clocks.nominal_mhz) - clocks.static_w
         return devices_per_worker * (clocks.static_w * self.powered_s + watts * self.computed_s)

@@ -10,9 +10,9 @@ from itertools import accumulate
 from elaswave.base.topology import View, ViewMember
 from elaswave.config import Config, Parallelism, Schedule, from_mapping
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.planner.scheduler import POLICIES, Policy
-from elaswave.engines.layers.planner.timetable import Op, plan_timetable
+from elaswave.engines.pipeline.planner.plan import Plan
+from elaswave.engines.pipeline.planner.scheduler import POLICIES, Policy
+from elaswave.engines.pipeline.planner.timetable import Op, plan_timetable
 from elaswave.errors import ConfigError
 
 Ops = Sequence[Sequence[Op]]  # per member its operations in order

@@ -10,9 +10,9 @@ import numpy as np
 from elaswave.base.grouping import grouped
 from elaswave.config import Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.planner.dataflow import path_through
-from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose
-from elaswave.engines.layers.planner.plan import PASSES, cut, fractions
+from elaswave.engines.pipeline.planner.dvfs import ClockProfile, Clocks, choose
+from elaswave.engines.pipeline.planner.microbatch_resharding import path_through
+from elaswave.engines.pipeline.planner.plan import PASSES, cut, fractions
 from elaswave.lab.policies import ROOM
 
 # Plans for very many workers, as arrays: the same decisions as `scheduler.make_plan`, without an object per worker.

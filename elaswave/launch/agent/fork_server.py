@@ -61,8 +61,8 @@ PRELOADED_MODULES = (
     "torch",
     "elaswave.job",
     "elaswave.engines.loop.engine",
-    "elaswave.engines.layers.handles",
-    "elaswave.engines.layers.models.build",
+    "elaswave.engines.pipeline.handles",
+    "elaswave.engines.pipeline.models.build",
 )
 EARLY_PREFIXES = (
     *("FX_", "KINETO_", "PYTHON", "PYTORCH_", "TORCH"),

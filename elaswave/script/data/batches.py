@@ -30,7 +30,7 @@ from elaswave.script.data.streams import AsRank, Prefetcher, ShardedStream, Upco
 from elaswave.script.variables.objects import ARRAYS
 from elaswave.script.variables.values import digest_of
 from elaswave.state.mapped_tensors import bytes_of
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 OBJECT_DEPTH = 3  # with the next two, limits what is compared of a sample that is an object
 PARTS_MAX = 16

@@ -27,8 +27,8 @@ import torch
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_user_code, module_of
 from elaswave.script.variables.objects import attributes_of, frames_above, is_of_product
-from elaswave.state import rng
-from elaswave.state.rng import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
+from elaswave.state import rng_resharding
+from elaswave.state.rng_resharding import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
 
 GENERATOR_SEARCH = Patch(
     name="generator-search",
@@ -72,7 +72,7 @@ class OwnGenerators:
 
     def seed(self, *position: int) -> None:
         for generator, key in self.keys.items():
-            rng.seed(generator, key_of(*position, key))
+            rng_resharding.seed(generator, key_of(*position, key))
 
     @contextmanager
     def seeded(self, *position: int) -> Iterator[None]:

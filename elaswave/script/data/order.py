@@ -30,7 +30,7 @@ from elaswave.script.assigned import assigned
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.permutations import PermutedBatches, first_and_last_of, permuted_batches
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring, set_state, state_of
 
 SAMPLER_RANK = Patch(
     name="sampler-rank",

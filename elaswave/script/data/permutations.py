@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
 
-from elaswave.state.rng import restoring
+from elaswave.state.rng_resharding import restoring
 
 TWIN_SAMPLES = 61
 LARGE_SAMPLES = 1 << 20  # the permutation of a small evaluation must not push out that of the training

@@ -37,7 +37,7 @@ from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.own_iteration import IteratedLoader, has_own_iteration
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.streams import Stream, Upcoming, WholeStream, no_batches_error
-from elaswave.state.rng import GLOBAL_GENERATORS, key_of, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, key_of, restoring
 
 IDLE_STEPS_MAX = 4  # after which a further rank's loader is closed
 UNEVEN = ("has more batches on some ranks than on others", "give all ranks equally many, as DDP needs, too")

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 
 from elaswave.base import device
-from elaswave.state import rng
-from elaswave.state.rng import key_of
+from elaswave.state import rng_resharding
+from elaswave.state.rng_resharding import key_of
 
 AFTER_BATCHES = -1  # in place of a batch's number: the code after the loop over a step's batches
 BEFORE_BATCHES = -4  # in place of a pass: the code before that loop
@@ -27,10 +27,10 @@ Generator = torch.Generator | random.Random | np.random.Generator
 def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] = ()) -> None:
     """Seed the generators of torch, `random` and numpy, and some of the script's own, by a position in the training."""
     key = key_of(seed, *position)
-    rng.seed_global(key)
+    rng_resharding.seed_global(key)
     device.seed(key)
     for number, generator in enumerate(script_generators):
-        rng.seed(generator, key_of(key, number))
+        rng_resharding.seed(generator, key_of(key, number))
 
 
 def keep_initial_seed(seed: int) -> None:

@@ -33,7 +33,7 @@ from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.state import states
 from elaswave.state.numerics.threads import are_flushed, flush
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring, state_text
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring, state_text
 
 STREAM_SHARDS = Patch(
     name="stream-shards",

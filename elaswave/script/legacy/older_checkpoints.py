@@ -22,7 +22,7 @@ from elaswave.script.variables import objects
 from elaswave.script.variables.changes import format_paths, within
 from elaswave.script.variables.objects import Roots
 from elaswave.script.variables.own_values import as_bytes, as_tensor, values_of
-from elaswave.state import rng, states
+from elaswave.state import rng_resharding, states
 
 STEP = re.compile(r"\.?(\w+)|'s (\w+)|\[((?:'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|[^\]'\"])*)\]")
 OF_MODULES = ("_parameters", "_buffers", "_modules")
@@ -161,7 +161,7 @@ def _put(thing: Any, how: str, name: Any, value: Any) -> None:
         (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = value
     elif how == "requires_grad":
         thing.requires_grad_(value)
-    elif isinstance(thing, rng.GENERATOR_TYPES):
-        rng.set_state(thing, value)
+    elif isinstance(thing, rng_resharding.GENERATOR_TYPES):
+        rng_resharding.set_state(thing, value)
     else:
         thing.load_state_dict(value)

@@ -14,19 +14,19 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.clock import Deadline
+from elaswave.communicator import tree
+from elaswave.communicator.inbox import PendingMessage
 from elaswave.config import Denormals
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
 from elaswave.core.waiting import poll_peers
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost
-from elaswave.links import tree
-from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
 from elaswave.script.loop.workers import DIFFERS
 from elaswave.script.replay.rank_catch_up import AWAITED_STAGES, FETCHING_STAGES
 from elaswave.state import states
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from elaswave.base.log import worker_log
+from elaswave.communicator.inbox import PendingMessage
 from elaswave.core.ending import exit_status, note_finished
 from elaswave.core.interim import InterimMembership, begin_interim
 from elaswave.core.joining import take_rank
@@ -16,7 +17,6 @@ from elaswave.core.waiting import poll_peers
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
 from elaswave.launch.worker.arrival import launched_workers
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.main_restart import main_restart

@@ -12,6 +12,7 @@ import torch
 from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.device_copies import record_event
 from elaswave.base.log import log
+from elaswave.communicator.group import Group
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.core.checkpoints import (
     Content,
@@ -25,7 +26,6 @@ from elaswave.errors import ConfigError, ElasWaveError
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
@@ -38,7 +38,7 @@ from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
-from elaswave.state.rng import key_of
+from elaswave.state.rng_resharding import key_of
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member

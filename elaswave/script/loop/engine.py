@@ -9,12 +9,12 @@ import torch
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.formatting import counted
 from elaswave.base.topology import View
+from elaswave.communicator.group import Group, GroupSpec
 from elaswave.core.ending import error_after_saving
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import job_identity
 from elaswave.core.member import Member
 from elaswave.errors import Dismissed, PeerLost, is_failure
-from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints

@@ -13,7 +13,7 @@ from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.shared_batches import SharedBatches, batch_totals, exchange_collected, pending_logs
 from elaswave.script.replay.replay import ReplayKind
-from elaswave.state.rng import key_of, restoring
+from elaswave.state.rng_resharding import key_of, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.kept import clear_gradients
-from elaswave.state.rng import restoring
+from elaswave.state.rng_resharding import restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

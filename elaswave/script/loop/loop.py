@@ -64,7 +64,7 @@ from elaswave.script.replay.verification import Verification
 from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.rng import key_of
+from elaswave.state.rng_resharding import key_of
 
 if TYPE_CHECKING:
     from elaswave.script.loop.engine import LoopEngine

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from elaswave.base.clock import Deadline
-from elaswave.links import tree
-from elaswave.links.mesh import Mesh
+from elaswave.communicator import tree
+from elaswave.communicator.dynamic import Mesh
 
 WAITS_TAG = 0x5A07  # of a note to the main worker: a position at which somebody waits for it
 FORWARD_TAG = 0x5A0C  # the same to a neighbour, which passes it on

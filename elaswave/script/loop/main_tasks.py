@@ -32,12 +32,12 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import Deadline
 from elaswave.base.log import warn_once, worker_log
 from elaswave.base.topology import View
+from elaswave.communicator.dynamic import POLL_MAX_S, Mesh
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.launch.worker import successor
-from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.handover import Answer
 from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Route, Wait, relay, route_to

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from elaswave.base.clock import Deadline
+from elaswave.communicator import tree
+from elaswave.communicator.dynamic import POLL_MAX_S
+from elaswave.communicator.tree_gather import TreeGather
 from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.links import tree
-from elaswave.links.mesh import POLL_MAX_S
-from elaswave.links.tree_gather import TreeGather
 
 COME_TAG = 0x5A0B  # of a note with the last meeting to which the sender has come; in a large job, with its subtree
 PASSED_TAG = 0x5A0E  # the last meeting to which all have come

@@ -7,8 +7,8 @@ import base64
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from elaswave.communicator.group import Group
 from elaswave.errors import ProtocolError
-from elaswave.links.group import Group
 from elaswave.script.loop.workers import ActiveWorkers
 
 SIZE_BYTES = 8
@@ -46,9 +46,9 @@ def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
 
     Each worker gets `copies` holders, at least one, which are chosen by failure domain.
     """
-    from elaswave.state.zero import ring  # a loop of the script's own needs nothing of that package
+    from elaswave.state.zero import snapshot_ring  # a loop of the script's own needs nothing of that package
 
-    holders = ring.holders(workers.domains_of(workers.ids), max(1, copies))
+    holders = snapshot_ring.holders(workers.domains_of(workers.ids), max(1, copies))
     own = workers.group.rank
     return Neighbours(holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer])
 

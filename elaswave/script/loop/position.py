@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
 from elaswave.script.legacy import corrections
-from elaswave.state.rng import key_of
+from elaswave.state.rng_resharding import key_of
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

@@ -28,10 +28,10 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
+from elaswave.communicator.spans import Spans
 from elaswave.core.ending import exit_status, let_leave
 from elaswave.core.waiting import poll_peers, wait_alone
 from elaswave.errors import ConfigError, NotElastic, PeerLost
-from elaswave.links.spans import Spans
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.missing_rank import Remedy, choose_remedy

@@ -8,9 +8,9 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
+from elaswave.communicator.reports import Reports, maxima, sparse_rows
 from elaswave.core.recheck.referee import Ruling
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.reports import Reports, maxima, sparse_rows
 from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
 from elaswave.script.loop.batch_collectives import have_all_results

@@ -4,13 +4,13 @@ from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
+from elaswave.communicator.group import GroupSpec
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.member import WORLD
 from elaswave.core.step import report_holders
 from elaswave.errors import Unrecoverable
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
 from elaswave.script.loop.checkpoints import start_training, try_folders

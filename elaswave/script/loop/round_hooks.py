@@ -26,7 +26,7 @@ from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.timeline import Timeline
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

@@ -8,8 +8,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.device_copies import PendingRead
+from elaswave.communicator.reports import Summary, concatenation
 from elaswave.errors import ConfigError, CorruptState, NotElastic
-from elaswave.links.reports import Summary, concatenation
 from elaswave.state import states
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import nn
 
-from elaswave.links.group import Group
+from elaswave.communicator.group import Group
 
 
 class SparseGradients:

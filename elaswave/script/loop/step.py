@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils._pytree import tree_leaves
 
+from elaswave.communicator.reports import concatenation
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.reports import concatenation
 from elaswave.run.events import StepPart
 from elaswave.script.assigned import assigned
 from elaswave.script.data.epochs import BatchPosition
@@ -22,7 +22,7 @@ from elaswave.script.loop.shared_batches import NoCommunication, SharedBatches, 
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import forms_in
 from elaswave.state.numerics.sums import Sums
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

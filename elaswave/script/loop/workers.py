@@ -13,14 +13,14 @@ import torch
 
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import View, failure_domains
+from elaswave.communicator.group import Group
+from elaswave.communicator.reports import Reports, Summary, TopicsDiffer, exchange
 from elaswave.core.collective_backend import CollectiveBackend, gather_json
 from elaswave.core.member import Member
 from elaswave.core.recovery import LOST, recover
 from elaswave.core.restart import Restart
 from elaswave.errors import Differs, LaunchError, PeerLost
-from elaswave.links.group import Group
-from elaswave.links.reports import Reports, Summary, TopicsDiffer, exchange
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 Result = TypeVar("Result")
 

@@ -26,7 +26,7 @@ from elaswave.script.replay.inspection import SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
 from elaswave.script.variables.objects import is_of_product
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -292,7 +292,7 @@ class ReplayedSteps:
                 loop.assignment.current = number
                 loop.status.open_batch = number
                 loop.once.begin_stand_in()
-                with loop.status.computing(), rng.restoring(loop.generators.keys):
+                with loop.status.computing(), rng_resharding.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, batch)
         finally:
             loop.status.open_batch = None

@@ -17,21 +17,21 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import worker_log
+from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.launch.worker import successor
-from elaswave.links.group import Group
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
-from elaswave.state import rng, state_copies, states
+from elaswave.state import rng_resharding, state_copies, states
 
 STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
 NAMES_MAX = 12  # paths that one line of output names
 RECORDED_MAX = 200  # the same for an event
-COMPUTED = (float, np.floating, *ARRAYS, *rng.GENERATOR_TYPES, Optimizer)
+COMPUTED = (float, np.floating, *ARRAYS, *rng_resharding.GENERATOR_TYPES, Optimizer)
 
 
 class Change(NamedTuple):
@@ -255,7 +255,7 @@ class Changes:
     def _is_set_in_place(self, value: Value) -> bool:
         """Return whether a value is restored by writing into its object: a generator, or an array of the baseline."""
         assert self._baseline is not None
-        return self._baseline.has_array(value.thing) or issubclass(type(value.thing), rng.GENERATOR_TYPES)
+        return self._baseline.has_array(value.thing) or issubclass(type(value.thing), rng_resharding.GENERATOR_TYPES)
 
     def note_skipped(self, present: Values, paths: Collection[str], bytes_max: int) -> list[str]:
         """Note the paths that have changed in steps which a replay will skip, and encode their values for that replay.

@@ -6,9 +6,19 @@ from functools import cache, partial
 
 from elaswave.base.user_code import module_of
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 
-TRANSPARENT = (*CONTAINERS, *ARRAYS, *rng.GENERATOR_TYPES, type, partial, types.SimpleNamespace, str, int, float)
+TRANSPARENT = (
+    *CONTAINERS,
+    *ARRAYS,
+    *rng_resharding.GENERATOR_TYPES,
+    type,
+    partial,
+    types.SimpleNamespace,
+    str,
+    int,
+    float,
+)
 """Types in C of which the walk sees all that they hold."""
 OF_PROCESS = (
     *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),

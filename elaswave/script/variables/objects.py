@@ -22,7 +22,7 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_user_code, module_of, stack_from
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
 SCRIPT_VARIABLES = Patch(
@@ -334,7 +334,7 @@ def walk(
             parts_left -= 1
             yield Reached(path, thing, {}, {})
             continue
-        if issubclass(type(thing), (*ARRAYS, *rng.GENERATOR_TYPES)):
+        if issubclass(type(thing), (*ARRAYS, *rng_resharding.GENERATOR_TYPES)):
             parts_left -= 1
             yield Reached(path, thing, None, {})
             continue

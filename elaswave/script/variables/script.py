@@ -9,8 +9,8 @@ import torch
 
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import module_of
+from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
-from elaswave.links.group import Group
 from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept, KeptValues
 from elaswave.script.legacy import older_checkpoints

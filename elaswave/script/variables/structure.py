@@ -29,7 +29,7 @@ from elaswave.script.variables.kinds import FRAMEWORKS, INERT, OF_PROCESS, has_n
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_product, is_of_script
 from elaswave.script.variables.undo import is_plain
 from elaswave.script.variables.values import UNKNOWN, Value, Values, has_state
-from elaswave.state import rng, states
+from elaswave.state import rng_resharding, states
 from elaswave.state.states import is_immutable
 
 Structure = dict[str, Any]  # by path; the entries are only compared for equality
@@ -177,7 +177,7 @@ def _form_of(value: Value, seen: Seen) -> Any:
         return _inner_state(thing.tolist(), seen) if thing.dtype.hasobject else None
     if issubclass(kind, torch.optim.Optimizer):
         return _parameters_of(thing), _hooks_of(thing)
-    if issubclass(kind, rng.GENERATOR_TYPES) or objects.is_elaswave_class(kind):
+    if issubclass(kind, rng_resharding.GENERATOR_TYPES) or objects.is_elaswave_class(kind):
         return None
     if (form := _form_of_code(thing, seen)) is not NotImplemented:
         return form
@@ -300,8 +300,14 @@ def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
         return None
     if not depth or issubclass(kind, (type, types.ModuleType)) or is_named_in(INERT, kind):
         return id(thing)
-    if issubclass(kind, rng.GENERATOR_TYPES):  # the job seeds the global ones, which `random_split` has as a default
-        return rng.state_text(thing) if has_state(thing) and thing not in rng.GLOBAL_GENERATORS else None
+    if issubclass(
+        kind, rng_resharding.GENERATOR_TYPES
+    ):  # the job seeds the global ones, which `random_split` has as a default
+        return (
+            rng_resharding.state_text(thing)
+            if has_state(thing) and thing not in rng_resharding.GLOBAL_GENERATORS
+            else None
+        )
     if issubclass(kind, IOBase) and not _is_readable(thing):  # what is only written can't change the training
         return None
     if kind is types.GeneratorType:

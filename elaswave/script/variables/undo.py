@@ -27,7 +27,7 @@ from elaswave.script.variables.library_objects import (
     verdict_on,
 )
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 from elaswave.state.mapped_tensors import have_same_bytes
 
 ABSENT = object()  # the value of an attribute or entry that doesn't exist
@@ -164,9 +164,9 @@ class Undo:
             seen.add(id(reached.thing))
             if kind in (dict, OrderedDict):  # most are, so they come first
                 (self._objects if reached.entries else self._empty_dicts).append(reached)
-            elif issubclass(kind, rng.GENERATOR_TYPES):
+            elif issubclass(kind, rng_resharding.GENERATOR_TYPES):
                 if not issubclass(kind, random.SystemRandom):  # as W&B holds one; it has no state
-                    self._copies.append((reached, rng.state_of(reached.thing)))
+                    self._copies.append((reached, rng_resharding.state_of(reached.thing)))
             elif issubclass(kind, ARRAYS):
                 self._copy(reached)
             elif belongs_to_script(reached.thing) or self._is_state(reached.thing):
@@ -233,10 +233,10 @@ class Undo:
         for (path, thing, *_), before in self._copies:
             if path.startswith(spared):
                 continue
-            if isinstance(thing, rng.GENERATOR_TYPES):
-                now = rng.state_text(thing)
-                rng.set_state(thing, before)
-                if rng.state_text(thing) != now:
+            if isinstance(thing, rng_resharding.GENERATOR_TYPES):
+                now = rng_resharding.state_text(thing)
+                rng_resharding.set_state(thing, before)
+                if rng_resharding.state_text(thing) != now:
                     changed.append(path)
             elif thing.shape == before.shape and not _are_equal(thing, before):
                 (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = before

@@ -16,7 +16,7 @@ from elaswave.errors import ConfigError
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, LONG_CONTAINER, Key, Reached, Roots
 from elaswave.script.variables.undo import is_plain
-from elaswave.state import rng, states
+from elaswave.state import rng_resharding, states
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest
 from elaswave.state.states import is_immutable
@@ -141,8 +141,8 @@ class Values:
             if self._reads_results and type(thing) is torch.Tensor:
                 thing = thing.detach()
             return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
-        if issubclass(type(thing), rng.GENERATOR_TYPES):
-            return short_digest(rng.state_text(thing)) if has_state(thing) else UNKNOWN
+        if issubclass(type(thing), rng_resharding.GENERATOR_TYPES):
+            return short_digest(rng_resharding.state_text(thing)) if has_state(thing) else UNKNOWN
         if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
             if not self._reads_optimizers:
                 return short_digest("")
@@ -162,7 +162,7 @@ def short_digest(text: str | bytes) -> int:
 
 def has_state(generator: Any) -> bool:
     try:
-        rng.state_of(generator)
+        rng_resharding.state_of(generator)
     except NotImplementedError:  # it draws from the operating system
         return False
     return True
@@ -236,7 +236,9 @@ def digest_of(roots: Roots) -> str:
     """
     values = Values(roots, read_max=0).by_path
     digests = [
-        (path, value.digest) for path, value in values.items() if not issubclass(type(value.thing), rng.GENERATOR_TYPES)
+        (path, value.digest)
+        for path, value in values.items()
+        if not issubclass(type(value.thing), rng_resharding.GENERATOR_TYPES)
     ]
     tensors = [value.thing for value in values.values() if type(value.thing) is torch.Tensor]
     return f"{short_digest(repr([digests, [tensor._version for tensor in tensors if not tensor.is_inference()]])):016x}"
@@ -250,8 +252,8 @@ def to_send(thing: Any, kept: Collection[int]) -> Any:
 
     Returns `UNSENDABLE` if that would take pickle, or copies of `kept` objects.
     """
-    if issubclass(type(thing), rng.GENERATOR_TYPES):
-        return rng.state_of(thing)
+    if issubclass(type(thing), rng_resharding.GENERATOR_TYPES):
+        return rng_resharding.state_of(thing)
     if issubclass(type(thing), Optimizer):
         thing = thing.state_dict()
     data = _data_of(thing, kept)
@@ -288,8 +290,8 @@ def assign(value: Value, sent: Any, baseline: Baseline) -> None:
     """
     thing = value.thing
     kind = type(value.thing)
-    if issubclass(kind, rng.GENERATOR_TYPES):
-        rng.set_state(thing, sent)
+    if issubclass(kind, rng_resharding.GENERATOR_TYPES):
+        rng_resharding.set_state(thing, sent)
     elif issubclass(kind, Optimizer):
         thing.load_state_dict(sent)
     elif issubclass(kind, torch.Tensor) and thing.is_inference() and not torch.is_inference_mode_enabled():

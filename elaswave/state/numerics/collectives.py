@@ -7,13 +7,13 @@ from typing import Protocol
 import torch
 
 from elaswave.base.ranges import Range
-from elaswave.links.collectives import ExposedTensors
-from elaswave.links.spans import Messages, Spans
-from elaswave.links.torch_group import TorchGroup
+from elaswave.communicator.collectives import ExposedTensors
+from elaswave.communicator.spans import Messages, Spans
+from elaswave.communicator.torch_group import TorchGroup
 
 
 class CollectiveGroup(Protocol):
-    """Operations of `size` workers, of which this one is number `rank`; see `links.group.Group`."""
+    """Operations of `size` workers, of which this one is number `rank`; see `communicator.group.Group`."""
 
     rank: int
     size: int

@@ -16,10 +16,10 @@ import torch
 from elaswave.base.allocation import scratch
 from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
-from elaswave.links.background_reader import BackgroundReader
-from elaswave.links.collectives import ExposedTensors, Table, table_of
-from elaswave.links.group import Group
-from elaswave.links.link import Transfer
+from elaswave.communicator.background_reader import BackgroundReader
+from elaswave.communicator.collectives import ExposedTensors, Table, table_of
+from elaswave.communicator.group import Group
+from elaswave.communicator.link import Transfer
 from elaswave.state.numerics.collectives import CollectiveGroup, equal_shares
 from elaswave.state.numerics.threads import has_idle_core
 

@@ -17,9 +17,9 @@ import torch
 
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range, count
-from elaswave.links.group import Group
-from elaswave.links.inbox import PendingMessage
-from elaswave.state.zero.layout import Transfer
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.state.zero.interleaved_layout import Transfer
 
 TAG = 0x5A01
 PIECE_ELEMENTS = 1 << 20  # elements copied at a time, which takes about a millisecond

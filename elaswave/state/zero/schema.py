@@ -19,7 +19,7 @@ from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
 from elaswave.errors import ConfigError, NotElastic
 
 if TYPE_CHECKING:
-    from elaswave.engines.layers.pipeline.table import Parameter
+    from elaswave.engines.pipeline.execution.parameter_table import Parameter
 
 ChooseOptions = Callable[[str, tuple[int, ...]], Mapping[str, Any] | None]
 """Name and shape of a parameter -> options of its group; None to freeze it."""

@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.config import from_mapping
-from elaswave.engines.layers.build import optimizer_maker
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.build import build_model
 
 WIDTH, LENGTH = 16, 32
 SEQUENCES = course.ACTIVATION_BYTES // (4 * WIDTH * LENGTH)

@@ -18,10 +18,10 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base import device_copies
+from elaswave.communicator import device_group
+from elaswave.communicator.torch_group import TorchGroup
 from elaswave.engines.sharded.host_shards import NAME
 from elaswave.engines.sharded.sums import _exchange_rows
-from elaswave.links import device_group
-from elaswave.links.torch_group import TorchGroup
 from elaswave.state.numerics.attention_price import CallCounter
 
 

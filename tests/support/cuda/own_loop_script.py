@@ -11,8 +11,8 @@ from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
 from torch.utils.data import DataLoader
 
 import elaswave as ew
+from elaswave.communicator.torch_group import TorchGroup
 from elaswave.launch.worker import arrival
-from elaswave.links.torch_group import TorchGroup
 
 if "nccl2" in sys.argv:
     course.use_nccl2()

@@ -6,9 +6,9 @@ from support.cuda import course
 
 import elaswave as ew
 from elaswave.config import from_mapping
-from elaswave.engines.layers.build import optimizer_maker
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.build import build_model
 
 config = from_mapping(
     {

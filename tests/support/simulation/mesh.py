@@ -9,7 +9,7 @@ from support.simulation.group import SimGroup
 from support.simulation.network import End
 from support.simulation.requests import Wait
 
-from elaswave.links.inbox import EpochWatch
+from elaswave.communicator.inbox import EpochWatch
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker

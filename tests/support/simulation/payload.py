@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any
 from support.simulation.requests import Sleep, Wait
 from support.simulation.state import Held, pieces, placed
 
+from elaswave.communicator.reports import exchange
 from elaswave.config import Config, from_mapping
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
 from elaswave.core.ownership import Ownership
 from elaswave.core.step import begin_attempt, end_attempt, exchange_reports, finish_step, offer_steps
-from elaswave.engines.layers.sharded_state import GENERATION_BITS
+from elaswave.engines.pipeline.sharded_state import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
-from elaswave.links.reports import exchange
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import BEGAN_FILE
-from elaswave.state.zero.ring import RestorePlan, choose
+from elaswave.state.zero.snapshot_ring import RestorePlan, choose
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
@@ -147,7 +147,7 @@ class Arithmetic(Engine):
             worker.look_up()
 
     def reduce(self) -> None:
-        """This and the next parts exchange what those of `layers.step` do."""
+        """This and the next parts exchange what those of `pipeline.step` do."""
         step = self._member.step + 1
         self._tell(f"reduce {step}")
         self._finish_migration()
@@ -211,7 +211,7 @@ class Arithmetic(Engine):
     # -- into a view -------------------------------------------------------------------------------------------
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> Mapping[str, Any]:
-        """Agree on a version and begin to bring it into the new layout, as `layers.restore` does."""
+        """Agree on a version and begin to bring it into the new layout, as `pipeline.restore` does."""
         worker, member, state = self._worker, self._member, self._state
         view = member.view
         assert view is not None

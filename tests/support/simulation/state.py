@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from functools import cache
 
-from elaswave.state.zero.ring import ShardOffer, holders
+from elaswave.state.zero.snapshot_ring import ShardOffer, holders
 
 
 @cache
@@ -14,7 +14,7 @@ def placed(domains: tuple[str, ...], copies: int) -> tuple[tuple[int, ...], ...]
 
 @dataclass(slots=True)
 class Held:
-    """One layout: as `layers.sharded_state.LocalShards`, without content.
+    """One layout: as `pipeline.sharded_state.LocalShards`, without content.
 
     Attributes:
         own: versions of the own shard that are whole, the committed one last.

@@ -16,12 +16,12 @@ from support.simulation.mesh import SimMesh
 from support.simulation.payload import live, member_of
 from support.simulation.requests import Request, Sleep, Wait, WaitControl
 
+from elaswave.communicator.inbox import LEFT_BEHIND_S
 from elaswave.control.detector import Evidence
 from elaswave.control.protocol.messages import Bye, Message, Pulse
 from elaswave.core.views import WorkerViews
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.inbox import LEFT_BEHIND_S
 
 if TYPE_CHECKING:
     from support.simulation.node import SimNode

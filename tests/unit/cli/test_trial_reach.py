@@ -16,8 +16,8 @@ from elaswave.cli.trial_table import checkpoint_row, end_row, kill_of_main, main
 from elaswave.launch.worker.trial_course import Milestone, Reached, other_host
 from elaswave.launch.worker.trial_files import CheckpointWatch
 from elaswave.launch.worker.trial_place import lines_after
+from elaswave.reports.history import build_history
 from elaswave.run.events import Kind
-from elaswave.run.monitor.history import build_history
 
 SCRIPT = """from elaswave.launch.worker import trial_place
 def update(step):

@@ -197,8 +197,8 @@ def test_another_spelling_is_answered_with_the_right_one(words: list[str], told:
 
 
 def test_all_built_in_parts_are_listed_for_those_who_do_without_torch() -> None:
-    from elaswave.engines.layers import build
-    from elaswave.engines.layers.models.build import KNOWN
+    from elaswave.engines.pipeline import build
+    from elaswave.engines.pipeline.models.build import KNOWN
 
     assert tuple(sorted(KNOWN)) == MODELS
     assert ("adamw", *sorted(build.OPTIMIZERS)) == OPTIMIZERS

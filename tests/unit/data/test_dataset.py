@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.layers.data import dataset as dataset_module
-from elaswave.engines.layers.data import text_files, tokens
-from elaswave.engines.layers.data.dataset import TokenDataset, build_dataset
+from elaswave.engines.pipeline.data import dataset as dataset_module
+from elaswave.engines.pipeline.data import text_files, tokens
+from elaswave.engines.pipeline.data.dataset import TokenDataset, build_dataset
 from elaswave.errors import ConfigError
 
 

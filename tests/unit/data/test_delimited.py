@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.engines.layers.data.delimited import TableColumn, contain_token_ids
+from elaswave.engines.pipeline.data.delimited import TableColumn, contain_token_ids
 from elaswave.errors import ConfigError
 
 TEXTS = ["first text", "second, text"]

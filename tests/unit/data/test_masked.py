@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.layers.data.dataset import MaskedDataset, TokenDataset, build_dataset
-from elaswave.engines.layers.models.transformer import MASK
+from elaswave.engines.pipeline.data.dataset import MaskedDataset, TokenDataset, build_dataset
+from elaswave.engines.pipeline.models.transformer import MASK
 from elaswave.errors import ConfigError
 
 

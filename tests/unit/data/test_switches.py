@@ -6,9 +6,9 @@ import torch
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
-from elaswave.engines.layers.build import MicroBatches
-from elaswave.engines.layers.data.dataset import TaskSequence, TokenDataset, build_dataset, task_span_of
-from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
+from elaswave.engines.pipeline.build import MicroBatches
+from elaswave.engines.pipeline.data.dataset import TaskSequence, TokenDataset, build_dataset, task_span_of
+from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.errors import ConfigError
 
 TASKS = {"source": "digits", "switches": ({"step": 4, "source": "clusters"}, {"step": 9, "source": "permuted digits"})}

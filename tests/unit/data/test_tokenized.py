@@ -6,7 +6,7 @@ import pytest
 from support.lazy import Lazy, needs
 
 from elaswave.config import Config
-from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.errors import ConfigError
 
 datasets, tokenizers, pytestmark = Lazy("datasets"), Lazy("tokenizers"), needs("hf", "datasets", "tokenizers")

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
 
-from elaswave.engines.layers.data.microbatch import SampleIds
-from elaswave.engines.layers.data.torch_dataset import MapDataset, StreamDataset, as_indexed_dataset
+from elaswave.engines.pipeline.data.microbatch import SampleIds
+from elaswave.engines.pipeline.data.torch_dataset import MapDataset, StreamDataset, as_indexed_dataset
 from elaswave.errors import ConfigError
 
 

@@ -11,15 +11,15 @@ from support.nvml import FakeNvml
 from support.planning import settle
 
 from elaswave.config import Dvfs, from_mapping
-from elaswave.engines.layers.dvfs.build import Cpufreq, Nvml, Simulated, open_backend
-from elaswave.engines.layers.planner.frequency import choose
+from elaswave.engines.pipeline.dvfs.backends import Cpufreq, Nvml, Simulated, open_backend
+from elaswave.engines.pipeline.planner.dvfs import choose
 from elaswave.errors import ConfigError
 
 SETTER = """
 import os, signal, sys
 from pathlib import Path
 from elaswave.config import Dvfs
-from elaswave.engines.layers.dvfs.build import Cpufreq
+from elaswave.engines.pipeline.dvfs.backends import Cpufreq
 
 backend = Cpufreq(Dvfs(), [0, 1], Path(sys.argv[1]))
 backend.set(0, 1800)

@@ -23,8 +23,8 @@ from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.orders import claim, release
 from elaswave.faults.run_record import wrong_with
 from elaswave.faults.scenario import Fault, Scenario, What, load
+from elaswave.reports.ranks import RankState
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.ranks import RankState
 
 
 @pytest.mark.parametrize(

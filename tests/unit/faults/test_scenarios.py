@@ -21,8 +21,8 @@ from elaswave.faults.injector import Injector
 from elaswave.faults.nemesis import Nemesis, choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, send_order
 from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_limits, limits_of, load
+from elaswave.reports.ranks import RankState
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.ranks import RankState
 
 READY = sorted((Path(__file__).parents[3] / "configs" / "faults").glob("*.toml"))
 LARGE = Limits(workers=6, agents=3, hosts=3, stages=2, micro_batches=8, steps=200, copies=2, free_bytes=1 << 20)

@@ -5,8 +5,8 @@ from support.lazy import Lazy, needs
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from elaswave.engines.layers.models.transformer import KeyedDropout
-from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workload import WholeModel
 

@@ -19,9 +19,9 @@ from support.generation_servers import COMPLETIONS, StandInServer
 from support.lazy import Lazy, needs
 
 import elaswave as ew
+from elaswave.communicator import torch_group
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.trl import calls
-from elaswave.links import torch_group
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 pytestmark = needs("dev", "trl")

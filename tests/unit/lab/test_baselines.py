@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.config import Schedule
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.scheduler import POLICIES
-from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.scheduler import POLICIES
+from elaswave.engines.pipeline.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
 from elaswave.lab import policies
 from elaswave.lab.simulator.pipeline import step_time

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.errors import ConfigError
 from elaswave.lab import images as digits
 

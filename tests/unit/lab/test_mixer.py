@@ -3,7 +3,7 @@
 import torch
 
 from elaswave.config import Model
-from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.lab.bench.workload import WholeModel
 from elaswave.lab.images import Mixer, Patches
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.build import build_model
-from elaswave.engines.layers.models.transformer import set_streams
-from elaswave.lab.continual.binary import beta_at, preactivation
+from elaswave.continual.binary import beta_at, preactivation
+from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.lab.images import BinaryLinear
-from elaswave.state.rng import Streams
+from elaswave.state.rng_resharding import Streams
 
 
 def layer(**options) -> BinaryLinear:

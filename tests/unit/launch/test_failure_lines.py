@@ -5,9 +5,9 @@ from support.events import START_T, Kill, MadeUpRun, worker_id, write_run
 from elaswave.base.topology import View, ViewMember
 from elaswave.launch.agent.failure_lines import FailureLines
 from elaswave.launch.agent.join_lines import join_line, without_stateless
-from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.recovery_text import recovered_line
-from elaswave.run.monitor.runs import read_history
+from elaswave.reports.recoveries import recoveries
+from elaswave.reports.recovery_text import recovered_line
+from elaswave.reports.runs import read_history
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 

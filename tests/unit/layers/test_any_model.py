@@ -12,7 +12,7 @@ from torch.nn import functional
 from elaswave.base.kernels import loops
 from elaswave.base.kernels.library import LOOPS, load
 from elaswave.config import Config
-from elaswave.engines.layers.models.transformer import LayerSpec
+from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
 from elaswave.state.zero.adamw import AdamW

@@ -8,8 +8,8 @@ from torch import nn
 
 from elaswave.cli import export
 from elaswave.config import load
-from elaswave.engines.layers.data.dataset import split_data
-from elaswave.engines.layers.evaluation import Evaluation, count_correct, is_due
+from elaswave.engines.pipeline.data.dataset import split_data
+from elaswave.engines.pipeline.evaluation import Evaluation, count_correct, is_due
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 from elaswave.train import train

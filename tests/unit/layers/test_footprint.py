@@ -7,10 +7,10 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from elaswave.config import from_mapping
-from elaswave.engines.layers.footprint import footprint_of
-from elaswave.engines.layers.models.build import build_model
-from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.tracing import traced_layers
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.tracing import traced_layers
+from elaswave.engines.pipeline.footprint import footprint_of
+from elaswave.engines.pipeline.models.build import build_model
 
 SIZES = {"vocab_size": 256, "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
 

@@ -13,11 +13,11 @@ from support.planning import plan_of
 
 from elaswave.base.device import CPU
 from elaswave.config import Config, DvfsBackend, from_mapping
-from elaswave.engines.layers.dvfs.build import Simulated
-from elaswave.engines.layers.dvfs.throttle import Throttle
-from elaswave.engines.layers.governor import NOT_YET, Governor, WorkerLocation, device_of
-from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.engines.layers.planner.plan import Plan
+from elaswave.engines.pipeline.dvfs.backends import Simulated
+from elaswave.engines.pipeline.dvfs.governor import NOT_YET, Governor, WorkerLocation, device_of
+from elaswave.engines.pipeline.dvfs.throttle import Throttle
+from elaswave.engines.pipeline.planner.dvfs import ClockProfile
+from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.errors import ConfigError
 from elaswave.run.events import Kind, Recorder, StepPart
 
@@ -180,7 +180,9 @@ def test_a_worker_without_a_clock_of_its_own_is_refused(
 
 
 def test_a_worker_computes_on_the_core_whose_clock_it_sets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elaswave.engines.layers.governor.open_backend", lambda settings, devices: Simulated(settings))
+    monkeypatch.setattr(
+        "elaswave.engines.pipeline.dvfs.governor.open_backend", lambda settings, devices: Simulated(settings)
+    )
     cores = os.sched_getaffinity(0)
     governor = Governor(from_mapping({"dvfs": {"backend": "cpufreq"}}), Recorder())
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=sorted(cores)))
@@ -234,7 +236,8 @@ def test_passes_take_as_long_as_the_simulated_clock_says(mhz: int, expected_s: f
 def test_each_worker_is_throttled_to_the_clock_that_it_has_applied(plan: Plan, made: list[Workers], monkeypatch):
     clock = VirtualTime()
     monkeypatch.setattr(
-        "elaswave.engines.layers.governor.Throttle", lambda profile, top, _: Throttle(profile, top, clock, clock.sleep)
+        "elaswave.engines.pipeline.dvfs.governor.Throttle",
+        lambda profile, top, _: Throttle(profile, top, clock, clock.sleep),
     )
     made.append(workers := Workers(plan, simulated_caps="1:1040"))
     marked_s = []

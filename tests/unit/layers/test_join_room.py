@@ -11,7 +11,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.config import from_mapping
 from elaswave.control.protocol.messages import Preview
 from elaswave.core.profile import Profile
-from elaswave.engines.layers import join_room
+from elaswave.engines.pipeline import join_memory
 from elaswave.errors import DeadlineExceeded, RefusedError
 from elaswave.launch.agent.standby_room import RESERVE_SHARE
 
@@ -34,7 +34,7 @@ class Joiner:
         empty = MemoryPool(limit_bytes=LIMIT_GIB * GIB, free_bytes=0, is_machine=is_machine)
         pools = (replace(empty, free_bytes=int((gib + RESERVE_SHARE * LIMIT_GIB) * GIB)) for gib in free_gib)
         monkeypatch.setattr(host_memory.MemoryGauge, "pools", lambda _: [next(pools)])
-        monkeypatch.setattr(join_room, "tell_user", self.lines.append)
+        monkeypatch.setattr(join_memory, "tell_user", self.lines.append)
         settings = {"parallelism": {"stages": 2}, "snapshot": {"copies": 1}}
         config = from_mapping(settings | {"elasticity": {"wait_for_workers_s": wait_s}})
         recorder = SimpleNamespace(emit=lambda *_, **__: None)
@@ -53,7 +53,7 @@ class Joiner:
         raise DeadlineExceeded
 
     def await_room(self):
-        join_room.await_room(self.engine, self)
+        join_memory.await_room(self.engine, self)
         return self.pauses
 
 

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.ranges import Range
-from elaswave.engines.layers.sharded_state import LocalShards, select_ranges
-from elaswave.links.spans import spread
+from elaswave.communicator.spans import spread
+from elaswave.engines.pipeline.sharded_state import LocalShards, select_ranges
 from elaswave.state.numerics.digests import combine, digest
-from elaswave.state.zero.layout import cut
-from elaswave.state.zero.ring import ShardOffer
+from elaswave.state.zero.interleaved_layout import cut
+from elaswave.state.zero.snapshot_ring import ShardOffer
 
 SIZE = 20
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.layers.build import MicroBatches
+from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.errors import ConfigError
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.engines.layers.migration import Migration, make_thread
+from elaswave.engines.pipeline.migration import Migration, make_thread
 from elaswave.errors import PeerLost
 
 VERSION = 4

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import (
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config, Precision
-from elaswave.engines.layers.models.transformer import LayerSpec
+from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
 from elaswave.state.numerics.norm import learning_rate

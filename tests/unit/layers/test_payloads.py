@@ -6,12 +6,12 @@ import pytest
 import torch
 
 from elaswave.config import Config, Optimizer
-from elaswave.engines.layers.build import optimizer_maker
+from elaswave.continual.binary import FieldAdam
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import ElasticSGD
+from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.errors import ConfigError
 from elaswave.job import connect_job
-from elaswave.lab.continual.binary import FieldAdam
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.schema import discover
 

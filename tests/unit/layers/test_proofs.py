@@ -7,7 +7,7 @@ import torch
 from support.rules import decaying, rule_of
 
 from elaswave.base.ranges import Range
-from elaswave.engines.layers.sharded_state import digest_before_and_after
+from elaswave.engines.pipeline.sharded_state import digest_before_and_after
 from elaswave.state.numerics.digests import BLOCK, combine, digest
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import ShardedOptimizer

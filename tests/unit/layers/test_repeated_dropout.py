@@ -27,7 +27,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec
+from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 

@@ -8,9 +8,9 @@ import pytest
 
 from elaswave.base.clock import SystemClock
 from elaswave.config import Snapshot
-from elaswave.engines.layers import engine
-from elaswave.engines.layers.engine import OpenStep
-from elaswave.engines.layers.sharded_state import ShardedState
+from elaswave.engines.pipeline import engine
+from elaswave.engines.pipeline.engine import OpenStep
+from elaswave.engines.pipeline.sharded_state import ShardedState
 
 
 def state_of(held: Any, before: Any) -> ShardedState:
@@ -46,7 +46,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
 def announce(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job writes down what it would have announced."""
     monkeypatch.setattr(
-        "elaswave.engines.layers.engine.record_commit", lambda job, result: job.announced.append(result)
+        "elaswave.engines.pipeline.engine.record_commit", lambda job, result: job.announced.append(result)
     )
 
 

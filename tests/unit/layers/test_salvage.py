@@ -13,17 +13,17 @@ from support.planning import config_of, jobs, model_of, view_of
 from support.stages import Sums, layers_of, units_of
 
 from elaswave.base.ranges import ranges_of
-from elaswave.engines.layers.migration import send_sums_to_owners
-from elaswave.engines.layers.pipeline.executor import all_passes
-from elaswave.engines.layers.pipeline.gradients import StageGradients
-from elaswave.engines.layers.pipeline.table import Buckets
-from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.salvage import ComputedWork, Salvage, salvage
+from elaswave.engines.pipeline.execution.executor import all_passes
+from elaswave.engines.pipeline.execution.gradients import StageGradients
+from elaswave.engines.pipeline.execution.parameter_table import Buckets
+from elaswave.engines.pipeline.migration import send_sums_to_owners
+from elaswave.engines.pipeline.planner.plan import Plan
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.remaining_work import ComputedWork, Salvage, salvage
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales
-from elaswave.state.zero.layout import cut
+from elaswave.state.zero.interleaved_layout import cut
 
 VERSION = 2
 LAYERS = 4

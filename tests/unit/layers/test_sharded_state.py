@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from elaswave.config import Snapshot
-from elaswave.engines.layers.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
-from elaswave.engines.layers.vote import CommitReport, Vote
+from elaswave.engines.pipeline.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
+from elaswave.engines.pipeline.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
 from elaswave.state.numerics.digests import combine
 

@@ -14,8 +14,8 @@ from torch.utils.data import TensorDataset
 
 from elaswave import LayerSpec
 from elaswave.config import Config
-from elaswave.engines.layers.handles import ModelHandle
-from elaswave.engines.layers.models.transformer import KeyedDropout
+from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
 from elaswave.job import Job, connect_job
 

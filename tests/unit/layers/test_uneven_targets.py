@@ -11,8 +11,8 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils.rnn import pad_sequence
 
 from elaswave.config import Config
+from elaswave.continual.ewc import ElasticSGD
 from elaswave.job import connect_job
-from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.run.events import Kind, Recorder
 
 STEPS, BATCH, WORDS = 5, 8, 6

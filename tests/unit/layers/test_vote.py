@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.core.collective_backend import signed
-from elaswave.engines.layers.pipeline.counting import TargetCount
-from elaswave.engines.layers.vote import (
+from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.vote import (
     Ballot,
     Vote,
     VoteSize,

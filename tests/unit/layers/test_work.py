@@ -3,9 +3,9 @@
 from support.planning import config_of, plan_of
 
 from elaswave.base.clock import SystemClock
-from elaswave.engines.layers.engine import OpenStep, operations_of
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.plan import Task
+from elaswave.engines.pipeline.engine import OpenStep, operations_of
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.plan import Task
 
 COSTS = (1.0,) * 4
 PARALLEL = config_of(4, stages=2).parallelism

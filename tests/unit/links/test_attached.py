@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
+from elaswave.communicator.dynamic import Mesh
 from elaswave.errors import LaunchError
-from elaswave.links.mesh import Mesh
 
 
 @pytest.fixture

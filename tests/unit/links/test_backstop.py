@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from elaswave.links import backstop
+from elaswave.communicator import backstop
 
 
 @pytest.mark.parametrize("sign", ["closed link", "news", "ended", "none", "disarmed"])

@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
+from elaswave.communicator import dynamic as module
+from elaswave.communicator.dynamic import BUSY_S, Mesh
 from elaswave.errors import DeadlineExceeded
-from elaswave.links import mesh as module
-from elaswave.links.mesh import BUSY_S, Mesh
 
 POLLS = 8
 

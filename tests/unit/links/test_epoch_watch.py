@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.links.inbox import LEFT_BEHIND_S, EpochWatch
+from elaswave.communicator.inbox import LEFT_BEHIND_S, EpochWatch
 
 
 @pytest.fixture

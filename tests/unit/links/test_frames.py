@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.errors import ProtocolError
-from elaswave.links.link import (
+from elaswave.communicator.link import (
     FRAME_BYTES_MAX,
     FRAME_KINDS,
     HEADER,
@@ -15,6 +14,7 @@ from elaswave.links.link import (
     pack,
     parse,
 )
+from elaswave.errors import ProtocolError
 
 U32, U64 = st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 64) - 1)
 

@@ -4,8 +4,8 @@ import threading
 from contextlib import closing
 from types import SimpleNamespace
 
-from elaswave.links.guard import Guard
-from elaswave.links.mesh import Mesh
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.guard import Guard
 
 
 def test_a_failure_that_only_the_node_knows_of_ends_the_group():

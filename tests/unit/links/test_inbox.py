@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
+from elaswave.communicator import inbox as inbox_module
+from elaswave.communicator.inbox import Inbox
+from elaswave.communicator.link import Frame, FrameKind, Link, PeerMemory, address_of, parse
 from elaswave.control.protocol.handshake import Handshake
 from elaswave.errors import ProtocolError
-from elaswave.links import inbox as inbox_module
-from elaswave.links.inbox import Inbox
-from elaswave.links.link import Frame, FrameKind, Link, PeerMemory, address_of, parse
 
 PEER = "a" * 12
 GROUP, TAG = 7, 3

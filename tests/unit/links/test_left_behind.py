@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 import pytest
 from support.set_clock import SetClock
 
+from elaswave.communicator import dynamic as module
+from elaswave.communicator.dynamic import LEFT_BEHIND_S, Mesh
 from elaswave.errors import PeerLost
-from elaswave.links import mesh as module
-from elaswave.links.mesh import LEFT_BEHIND_S, Mesh
 
 
 class World:

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from elaswave.base.clock import Deadline
+from elaswave.communicator.link import FRAME_BYTES_MAX, HEADER, Frame, FrameKind, Link, ReadProbe, pack
 from elaswave.control.protocol.handshake import Handshake
-from elaswave.links.link import FRAME_BYTES_MAX, HEADER, Frame, FrameKind, Link, ReadProbe, pack
 
 SECRET = b"s" * 32
 WAIT_S = 20.0

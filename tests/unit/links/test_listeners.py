@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
+from elaswave.communicator import listeners
+from elaswave.communicator.listeners import Listeners
 from elaswave.config import Transport
 from elaswave.control.service import tcp
-from elaswave.links import listeners
-from elaswave.links.listeners import Listeners
 
 
 @pytest.fixture(autouse=True)

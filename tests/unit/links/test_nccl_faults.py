@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from elaswave.base.background_writes import background
-from elaswave.links.nccl_faults import NcclFaults
+from elaswave.communicator.nccl_faults import NcclFaults
 
 CRASH = """
 import ctypes, pathlib, resource, sys

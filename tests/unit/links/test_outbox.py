@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from elaswave.links.inbox import OFFER_BYTES, OFFERS_MAX, Outbox, Send
-from elaswave.links.link import FRAME_BYTES_MAX, Frame, FrameKind, parse
+from elaswave.communicator.inbox import OFFER_BYTES, OFFERS_MAX, Outbox, Send
+from elaswave.communicator.link import FRAME_BYTES_MAX, Frame, FrameKind, parse
 
 PEER = "b" * 12
 STATE, ACTIVATION = 1, 2

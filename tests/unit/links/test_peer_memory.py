@@ -7,8 +7,8 @@ import socket
 import numpy as np
 import pytest
 
-from elaswave.links import link
-from elaswave.links.link import PROBE_BYTES, PeerMemory, ReadProbe, address_of, attach_peer_memory
+from elaswave.communicator import link
+from elaswave.communicator.link import PROBE_BYTES, PeerMemory, ReadProbe, address_of, attach_peer_memory
 
 
 def test_memory_of_another_process_is_read_until_it_is_gone():

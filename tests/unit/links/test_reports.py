@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.communicator import reports, tree
+from elaswave.communicator.agreements import NOTE_BYTES_MAX, split_head
 from elaswave.errors import ProtocolError
-from elaswave.links import reports, tree
-from elaswave.links.agreements import NOTE_BYTES_MAX, split_head
 
 
 class Unanswered(Exception):

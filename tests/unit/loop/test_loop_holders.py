@@ -7,8 +7,8 @@ import torch
 from support.constructing import CONSTRUCTING
 from torch import nn
 
+from elaswave.continual.classp import CLASSP
 from elaswave.engines.loop.holders import assign
-from elaswave.lab.continual.classp import CLASSP
 from elaswave.script.optimizer_trials import why_not_alone
 
 

@@ -15,10 +15,10 @@ from support.training import ROOT
 
 from elaswave.cli import export
 from elaswave.config import load
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.completion import complete, unused_tokenizer_warning
-from elaswave.engines.layers.models.export import _tokenizer
-from elaswave.engines.layers.models.hub import download_weights
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.completion import complete, unused_tokenizer_warning
+from elaswave.engines.pipeline.models.export import _tokenizer
+from elaswave.engines.pipeline.models.hub import download_weights
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import write_config
 from elaswave.train import train

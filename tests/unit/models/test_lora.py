@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.build import LowRank, adapt, penalty
-from elaswave.lab.continual.ewc import EWC
+from elaswave.continual.ewc import EWC
+from elaswave.engines.pipeline.models.build import LowRank, adapt, penalty
 
 
 def model() -> nn.Module:

@@ -9,9 +9,9 @@ from rich.console import Console
 from support.events import CONFIG, START_T, Kill, MadeUpRun, write_run
 from support.terminal import CTRL_C, HIDES_CURSOR, SHOWS_CURSOR, Terminal
 
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.state import POINTS_MAX
-from elaswave.run.monitor.top_screen import screen
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.state import POINTS_MAX
+from elaswave.reports.top_screen import screen
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=1, step=15)]
 

@@ -1,8 +1,8 @@
 """Loggers hear of every step on one worker, callbacks of everything they have a method for."""
 
+from elaswave.reports.sinks import CallbackSink, LoggerSink, SafeSink
 from elaswave.run.event_fields import Commit, Metrics, Recovered
 from elaswave.run.events import Recorder
-from elaswave.run.monitor.sinks import CallbackSink, LoggerSink, SafeSink
 
 
 class Dashboard:

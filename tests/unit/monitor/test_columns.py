@@ -8,9 +8,9 @@ from pathlib import Path
 
 from support.events import CONFIG, MadeUpRun, as_json
 
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import build_report
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.summary import build_report
 
 ROOT = Path(__file__).parents[3]
 SHOW = """
@@ -18,9 +18,9 @@ import json, sys, types
 source, events = json.load(sys.stdin)
 module = sys.modules["elaswave.run.event_fields"] = types.ModuleType("elaswave.run.event_fields")
 exec(source, vars(module))
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import build_report
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.summary import build_report
 print(page(build_report(build_history(events))))
 """
 

@@ -6,8 +6,8 @@ import pytest
 from support.events import CONFIG, Kill, MadeUpRun
 
 from elaswave.config import from_mapping
-from elaswave.run.monitor.comparison import Verdict, compare
-from elaswave.run.monitor.history import build_history
+from elaswave.reports.comparison import Verdict, compare
+from elaswave.reports.history import build_history
 
 
 def history(config=CONFIG, change=None, **kwargs):

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 import pytest
 from support.events import Kill, MadeUpRun, write_run
 
+from elaswave.reports.console import Console, PlainProgress
+from elaswave.reports.history import build_history
+from elaswave.reports.state import RunState, RunStatus, Tone
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.console import Console, PlainProgress
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.state import RunState, RunStatus, Tone
 from elaswave.run.run_folder import read_config, write_config
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]

@@ -3,9 +3,9 @@
 from support.events import Memory
 from support.set_clock import SetClock
 
+from elaswave.reports.sinks import DetailFilter
 from elaswave.run.event_fields import Commit, Recovered, Span
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
-from elaswave.run.monitor.sinks import DetailFilter
 
 
 class Kept(Memory):

@@ -5,12 +5,12 @@ import io
 from rich.console import Console
 from support.events import CONFIG, START_T, MadeUpRun, as_json
 
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.prometheus import metrics_text
-from elaswave.run.monitor.summary import backends_text, build_report, devices_text
-from elaswave.run.monitor.top_screen import screen
+from elaswave.reports.history import build_history
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.page import page
+from elaswave.reports.prometheus import metrics_text
+from elaswave.reports.summary import backends_text, build_report, devices_text
+from elaswave.reports.top_screen import screen
 
 
 def told() -> MadeUpRun:

@@ -3,9 +3,9 @@
 import pytest
 from support.events import CONFIG, MadeUpRun, as_json
 
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import build_report, energy_of, energy_text
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.summary import build_report, energy_of, energy_text
 
 
 def told(simulated: bool, asked_mhz: int = 900):

@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.events import CONFIG, Kill, MadeUpRun, as_json, worker_id
 
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.summary import build_report
+from elaswave.reports.trace import trace
 from elaswave.run.events import Kind
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.state import RunState, RunStatus
-from elaswave.run.monitor.summary import build_report
-from elaswave.run.monitor.trace import trace
 
 
 def test_no_events_are_an_empty_history():

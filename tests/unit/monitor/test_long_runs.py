@@ -7,12 +7,12 @@ from collections import defaultdict
 import pytest
 from support.events import CONFIG, Kill, MadeUpRun, as_json, write_run
 
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.page import page
+from elaswave.reports.runs import read_history, read_long_history
+from elaswave.reports.summary import build_report
 from elaswave.run import event_skimming
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.runs import read_history, read_long_history
-from elaswave.run.monitor.summary import build_report
 
 STEPS = 1200
 KILLS = [Kill(rank=1, step=300, replaced_at=310), Kill(rank=0, step=700)]

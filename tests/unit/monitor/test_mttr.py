@@ -4,8 +4,8 @@ import pytest
 from support.events import DETECT_GAP_S, NO_PIDS, PHASES_S, START_T, STEP_S, Kill, MadeUpRun
 
 from elaswave.control.detector import Timeouts
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.recoveries import changes, recoveries
+from elaswave.reports.history import build_history
+from elaswave.reports.recoveries import changes, recoveries
 
 
 def only(run, **kwargs):

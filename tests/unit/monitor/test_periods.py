@@ -9,18 +9,18 @@ from support.pages import texts_of
 
 from elaswave.cli.main import main
 from elaswave.cli.report import facts
-from elaswave.engines.layers.plan_news import REPEAT_STEPS, PlanNews
+from elaswave.engines.pipeline.plan_changes import REPEAT_STEPS, PlanNews
 from elaswave.faults import checker
+from elaswave.reports.console import PlainProgress
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.period_text import TERMINAL_ROWS_MAX, period_rows, period_table
+from elaswave.reports.runs import read_long_history
+from elaswave.reports.state import RunState
+from elaswave.reports.summary import build_report
 from elaswave.run import event_skimming
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Recorder
-from elaswave.run.monitor.console import PlainProgress
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.period_text import TERMINAL_ROWS_MAX, period_rows, period_table
-from elaswave.run.monitor.runs import read_long_history
-from elaswave.run.monitor.state import RunState
-from elaswave.run.monitor.summary import build_report
 from elaswave.run.shares import Share
 
 

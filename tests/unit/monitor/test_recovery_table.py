@@ -2,9 +2,9 @@
 
 from support.events import Kill, MadeUpRun
 
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.recovery_text import HEADER, recovery_line, recovery_table
+from elaswave.reports.history import build_history
+from elaswave.reports.recoveries import recoveries
+from elaswave.reports.recovery_text import HEADER, recovery_line, recovery_table
 
 FOUND = recoveries(build_history(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=1, step=14)]).events))
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from elaswave.run.monitor.live_page import live_part
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.script_run import Restart
+from elaswave.reports.live_page import live_part
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.script_run import Restart
 
 
 def started(t, start, rank=0, cause=""):

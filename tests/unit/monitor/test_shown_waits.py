@@ -7,15 +7,15 @@ from rich.console import Console as Terminal
 
 from elaswave.cli.report import facts
 from elaswave.faults.run_record import wrong_with
-from elaswave.run.monitor.console import PlainProgress
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.live_page import live_part
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.live_server import status
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.prometheus import metrics_text
-from elaswave.run.monitor.summary import build_report
-from elaswave.run.monitor.top_screen import screen
+from elaswave.reports.console import PlainProgress
+from elaswave.reports.history import build_history
+from elaswave.reports.live_page import live_part
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.live_server import status
+from elaswave.reports.page import page
+from elaswave.reports.prometheus import metrics_text
+from elaswave.reports.summary import build_report
+from elaswave.reports.top_screen import screen
 
 VIEW = {"t": 1.0, "kind": "view", "epoch": 1, "members": [[0, "a", 1], [2, "c", 3]]}
 STEP = {"t": 2.0, "kind": "step_committed", "step": 3, "epoch": 1, "rank": 0, "worker_id": "a"}

@@ -9,8 +9,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
-from elaswave.run.monitor import sinks
-from elaswave.run.monitor.sinks import TENSORBOARD_FOLDER, BackgroundSink, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.reports import sinks
+from elaswave.reports.sinks import TENSORBOARD_FOLDER, BackgroundSink, OpenTelemetry, SafeSink, TensorBoard
 
 
 def events_of(run: MadeUpRun, rank: int):

@@ -10,11 +10,11 @@ from support.events import CONFIG, MadeUpRun, write_run
 
 from elaswave.base import processes
 from elaswave.cli.main import main
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.runs import is_over
-from elaswave.run.monitor.state import RunState, RunStatus
-from elaswave.run.monitor.summary import build_report
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.runs import is_over
+from elaswave.reports.state import RunState, RunStatus
+from elaswave.reports.summary import build_report
 
 MEMBERS = [[0, "a", 1]]
 

@@ -3,8 +3,8 @@
 import pytest
 from support.events import CONFIG, Kill, MadeUpRun
 
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.steps import ledger, median_rate_by_epoch, rate_around, rates
+from elaswave.reports.history import build_history
+from elaswave.reports.steps import ledger, median_rate_by_epoch, rate_around, rates
 
 BATCHES = 8  # per step in CONFIG, of two samples
 

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from support.events import CONFIG, Kill, MadeUpRun, as_json, worker_id
 
-from elaswave.run.monitor.charts import LANES_MAX
-from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import RunReport, build_report
+from elaswave.reports.charts import LANES_MAX
+from elaswave.reports.history import build_history
+from elaswave.reports.page import page
+from elaswave.reports.summary import RunReport, build_report
 
 LOST, STEP = 2, 8
 

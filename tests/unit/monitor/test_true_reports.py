@@ -15,15 +15,15 @@ from support.mixed_faults import FATAL, HEALTHY_S, TOKENS, WORKERS, MixedFaults
 from elaswave.base.formatting import duration, min_to_max, percent
 from elaswave.cli.main import main
 from elaswave.faults.scenario import KINDS
+from elaswave.reports.console import Console
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.live_server import status
+from elaswave.reports.prometheus import metrics_text
+from elaswave.reports.recoveries import HARMLESS_FAULTS
+from elaswave.reports.runs import read_long_history
+from elaswave.reports.summary import build_report
+from elaswave.reports.top_screen import screen
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.console import Console
-from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.live_server import status
-from elaswave.run.monitor.prometheus import metrics_text
-from elaswave.run.monitor.recoveries import HARMLESS_FAULTS
-from elaswave.run.monitor.runs import read_long_history
-from elaswave.run.monitor.summary import build_report
-from elaswave.run.monitor.top_screen import screen
 
 SEEDS = range(12)
 CLOSE = {"abs": 1e-3}  # made-up events are a microsecond apart

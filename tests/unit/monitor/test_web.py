@@ -19,7 +19,7 @@ from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
 from elaswave.launch.agent.output import MonitorProcess
 from elaswave.launch.launch_settings import free_port
-from elaswave.run.monitor.live_server import LiveServer, RunPages
+from elaswave.reports.live_server import LiveServer, RunPages
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 

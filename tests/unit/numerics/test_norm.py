@@ -10,7 +10,7 @@ from support.cuts import square_sum_limbs
 
 from elaswave.errors import NumericsError
 from elaswave.state.numerics.norm import LIMB_BITS, LIMBS, clip_scale, norm_from_limbs
-from elaswave.state.zero.layout import cut
+from elaswave.state.zero.interleaved_layout import cut
 
 LAYERS = (1000, 256, 7, 2049, 300)
 TOTAL = sum(LAYERS)

@@ -8,8 +8,8 @@ from torch import nn
 from torch.nn import utils
 from torch.nn.utils import prune
 
-from elaswave.engines.layers.models.transformer import KeyedDropout
-from elaswave.engines.layers.pipeline.copies import check_layer, model_error
+from elaswave.engines.pipeline.execution.module_copies import check_layer, model_error
+from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
 
 

@@ -15,12 +15,12 @@ from support.stages import LAYERS, MICRO_BATCHES, Sums, alone, empty_stage, hold
 from support.turns import Turns
 
 from elaswave.config import Config, Schedule
-from elaswave.engines.layers.engine import operations_of
-from elaswave.engines.layers.pipeline.executor import Executor, Operation
-from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.plan import Plan, Task
-from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.pipeline.engine import operations_of
+from elaswave.engines.pipeline.execution.executor import Executor, Operation
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.plan import Plan, Task
+from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
 from elaswave.run.events import StepPart
 

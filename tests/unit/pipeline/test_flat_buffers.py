@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
-from elaswave.engines.layers.pipeline.gradients import StageGradients
-from elaswave.engines.layers.pipeline.table import BucketKey, Buckets, BucketSpan, ParameterUse, tabulate
-from elaswave.engines.layers.pipeline.weights import Weights
+from elaswave.engines.pipeline.execution.gradients import StageGradients
+from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets, BucketSpan, ParameterUse, tabulate
+from elaswave.engines.pipeline.execution.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
 from elaswave.state.numerics.flat_sums import Accumulator
 

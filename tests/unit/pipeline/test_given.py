@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.errors import ConfigError
 
 

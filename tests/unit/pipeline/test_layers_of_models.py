@@ -5,13 +5,13 @@ import torch
 from support.gradients import Found
 
 from elaswave.config import Config
-from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.build import build_model
-from elaswave.engines.layers.models.transformer import KeyedDropout, set_streams
-from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.modules import DeferredProducts, backward, split_linears
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.modules import DeferredProducts, backward, split_linears
+from elaswave.engines.pipeline.models.build import build_model
+from elaswave.engines.pipeline.models.transformer import KeyedDropout, set_streams
 from elaswave.lab.bench.workload import WholeModel
-from elaswave.state.rng import Streams
+from elaswave.state.rng_resharding import Streams
 
 SAMPLES = (3, 11, 8)
 SMALL = {"layers": 2, "width": 16, "heads": 2, "dropout": 0.2}

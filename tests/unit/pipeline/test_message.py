@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.engines.layers.pipeline.messages import (
+from elaswave.engines.pipeline.execution.messages import (
     ALIGNMENT,
     DIMS_MAX,
     DTYPES,

@@ -4,8 +4,8 @@ import pytest
 import torch
 from support.set_clock import SetClock
 
-from elaswave.engines.layers.pipeline.meter import LAYER_WORDS, Meter
-from elaswave.engines.layers.planner.plan import FORWARD, INPUT, WEIGHTS
+from elaswave.engines.pipeline.execution.meter import LAYER_WORDS, Meter
+from elaswave.engines.pipeline.planner.plan import FORWARD, INPUT, WEIGHTS
 
 
 @pytest.fixture

@@ -9,15 +9,15 @@ from support.planning import jobs, plan_of
 
 from elaswave.base.ranges import within
 from elaswave.base.topology import View
+from elaswave.communicator.group import TAG_MAX
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.pipeline.executor import Operation, operations
-from elaswave.engines.layers.pipeline.messages import LEGS_MAX, TAG_BASE
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.plan import Leg, Plan, Task
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import timetable
-from elaswave.links.group import TAG_MAX
+from elaswave.engines.pipeline.execution.executor import Operation, operations
+from elaswave.engines.pipeline.execution.messages import LEGS_MAX, TAG_BASE
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import timetable
 
 
 class Message(NamedTuple):

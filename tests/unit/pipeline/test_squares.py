@@ -22,7 +22,7 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.models.transformer import KeyedDropout
+from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.errors import NumericsError
 
 DEPTH, WIDTH, TARGETS = 4, 6, 3

@@ -27,8 +27,8 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.models.transformer import LayerSpec
-from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError, NumericsError
 from elaswave.lab.bench.workload import WholeModel
 

@@ -13,11 +13,11 @@ from support.planning import config_of, jobs, plan_of
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.engine import Agenda, LayersEngine
-from elaswave.engines.layers.pipeline.executor import Operation
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import Transfer
+from elaswave.engines.pipeline.engine import Agenda, LayersEngine
+from elaswave.engines.pipeline.execution.executor import Operation
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import Transfer
 
 
 def needed_by(op: Operation, member: int) -> Transfer | None:

@@ -8,9 +8,9 @@ from torch import nn
 
 from elaswave import LayerSpec
 from elaswave.config import Model
-from elaswave.engines.layers.models.transformer import GPT
-from elaswave.engines.layers.pipeline.copies import SkipInit
-from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.module_copies import SkipInit
+from elaswave.engines.pipeline.models.transformer import GPT
 
 
 class Plain(nn.Module):

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.pipeline.copies import SMALL_BYTES, ChangeWatch, refusing_changes
+from elaswave.engines.pipeline.execution.module_copies import SMALL_BYTES, ChangeWatch, refusing_changes
 from elaswave.errors import ConfigError
 
 Write = Callable[[nn.Module], None]

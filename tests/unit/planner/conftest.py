@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.engines.layers.planner import scheduler
+from elaswave.engines.pipeline.planner import scheduler
 
 
 @pytest.fixture(autouse=True)

@@ -20,7 +20,7 @@ from elaswave.core.cost_model import (
     message_cost,
     slowdowns,
 )
-from elaswave.engines.layers.planner.scheduler import make_plan, step_time
+from elaswave.engines.pipeline.planner.scheduler import make_plan, step_time
 
 RULES = SlownessRules(slow=1.5, cleared=1.2, steps=3)
 LAYERS = 4

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
 from elaswave.config import Schedule
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import plan_timetable, step_time_function, timetable
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import plan_timetable, step_time_function, timetable
 from elaswave.lab.simulator.pipeline import Overheads, step_time
 
 

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
-from elaswave.engines.layers.planner.dataflow import pass_costs, retask, route
-from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, retask, route
+from elaswave.engines.pipeline.planner.scheduler import make_plan
 
 
 @settings(max_examples=200, deadline=None)

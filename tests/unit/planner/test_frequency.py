@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from support.planning import jobs, settle
 
 from elaswave.config import Dvfs
-from elaswave.engines.layers.planner.frequency import (
+from elaswave.engines.pipeline.planner.dvfs import (
     LOWERED,
     TRIALS_MAX,
     ClockProfile,
@@ -15,8 +15,8 @@ from elaswave.engines.layers.planner.frequency import (
     choose_again,
     profile_of,
 )
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import step_time_function, timetable
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import step_time_function, timetable
 
 MANY = settings(max_examples=200, deadline=None)
 RANGE = tuple(range(500, 1201, 10))

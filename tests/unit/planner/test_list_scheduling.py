@@ -5,8 +5,8 @@ from hypothesis import given, settings
 from support.planning import jobs
 
 from elaswave.base.kernels.library import SCHEDULING, load
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import PipelineSimulation, legs_of, schedule_limits, simulate, ticks_of
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import PipelineSimulation, legs_of, schedule_limits, simulate, ticks_of
 
 
 @pytest.mark.skipif(load(SCHEDULING) is None, reason="the package was installed without a compiler")

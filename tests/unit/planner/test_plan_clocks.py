@@ -6,9 +6,9 @@ import pytest
 from support.planning import plan_of
 
 from elaswave.config import Dvfs, Parallelism
-from elaswave.engines.layers.planner.frequency import AvailableClocks, clocks_of, common_clocks
-from elaswave.engines.layers.planner.scheduler import step_time
-from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.pipeline.planner.dvfs import AvailableClocks, clocks_of, common_clocks
+from elaswave.engines.pipeline.planner.scheduler import step_time
+from elaswave.engines.pipeline.planner.timetable import plan_timetable
 
 RANGE = tuple(range(500, 1201, 10))
 OFFER = AvailableClocks(nominal_mhz=1000, range_mhz=RANGE)

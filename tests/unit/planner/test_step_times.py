@@ -7,11 +7,11 @@ import pytest
 from support.planning import config_of, model_of, plan_of, view_of
 
 from elaswave.config import Schedule
-from elaswave.engines.layers.planner import scheduler
-from elaswave.engines.layers.planner.dataflow import pass_costs, retask, route
-from elaswave.engines.layers.planner.plan import memory_limit_of
-from elaswave.engines.layers.planner.scheduler import make_plan, step_time
-from elaswave.engines.layers.planner.timetable import (
+from elaswave.engines.pipeline.planner import scheduler
+from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, retask, route
+from elaswave.engines.pipeline.planner.plan import memory_limit_of
+from elaswave.engines.pipeline.planner.scheduler import make_plan, step_time
+from elaswave.engines.pipeline.planner.timetable import (
     PipelineSimulation,
     end_of,
     legs_of,

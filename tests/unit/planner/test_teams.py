@@ -7,9 +7,15 @@ from itertools import combinations, product
 import pytest
 from support.planning import model_of, plan_of
 
-from elaswave.engines.layers.planner import dataflow, scheduler
-from elaswave.engines.layers.planner.dataflow import CROWDING_MAX, lending_teams, replica_teams, retask, route
-from elaswave.engines.layers.planner.plan import (
+from elaswave.engines.pipeline.planner import microbatch_resharding, scheduler
+from elaswave.engines.pipeline.planner.microbatch_resharding import (
+    CROWDING_MAX,
+    lending_teams,
+    replica_teams,
+    retask,
+    route,
+)
+from elaswave.engines.pipeline.planner.plan import (
     BYTES_PER_PARAMETER,
     NO_MEMORY_LIMIT,
     cut,
@@ -52,7 +58,7 @@ def test_a_replica_works_alone_if_it_can_and_else_with_the_one_that_suits_it_bes
 
 @pytest.mark.parametrize(("stages", "size"), [(3, 8), (4, 8)])
 def test_lending_makes_whole_or_equal_replicas_and_moves_as_few_members_as_it_can(stages, size, monkeypatch):
-    monkeypatch.setattr(dataflow, "CROWDING_MAX", stages)
+    monkeypatch.setattr(microbatch_resharding, "CROWDING_MAX", stages)
     for ranks in remains_of_grid(size)[::3]:
         whole, equal = lending_teams(ranks, stages)
         sizes = [sorted((len(members_of(team)) for team in teams), reverse=True) for teams in (whole, equal)]
@@ -85,18 +91,18 @@ def test_no_other_shares_of_teams_end_earlier(paces):
         return max(share * pace for share, pace in zip(shares, paces, strict=True))
 
     for count in range(8):
-        shares = dataflow.team_shares(count, paces)
+        shares = microbatch_resharding.team_shares(count, paces)
         every = [other for other in product(range(count + 1), repeat=len(paces)) if sum(other) == count]
         assert shares in every
         assert end(shares) == min(map(end, every))
-        ids = dataflow.deal_ids(shares)
+        ids = microbatch_resharding.deal_ids(shares)
         assert tuple(map(len, ids)) == shares
         assert sorted(micro_batch for team_ids in ids for micro_batch in team_ids) == list(range(count))
 
 
 def test_work_goes_to_the_team_that_has_least_for_its_size():
-    assert dataflow.deal([0.25] * 6, [2, 0, 1]) == [0, 2, 0, 0, 2, 0]
-    assert dataflow.deal([4.0, 1.0, 1.0, 1.0, 1.0, 1.0], [1, 1]) == [0, 1, 1, 1, 1, 0]
+    assert microbatch_resharding.deal([0.25] * 6, [2, 0, 1]) == [0, 2, 0, 0, 2, 0]
+    assert microbatch_resharding.deal([4.0, 1.0, 1.0, 1.0, 1.0, 1.0], [1, 1]) == [0, 1, 1, 1, 1, 0]
 
 
 def test_a_micro_batch_goes_to_the_member_that_is_done_with_it_first():
@@ -113,8 +119,8 @@ def test_a_micro_batch_goes_to_the_member_that_is_done_with_it_first():
 
 
 def test_empty_chunks_are_skipped_and_neighbours_on_one_stage_are_one_leg():
-    assert dataflow.path_through((0, 1, 3, 3, 4, 6), 2) == ((0, 0, 1), (1, 1, 4), (0, 4, 6))
-    assert dataflow.path_through((0, 0, 2, 2, 5), 2) == ((1, 0, 5),)
+    assert microbatch_resharding.path_through((0, 1, 3, 3, 4, 6), 2) == ((0, 0, 1), (1, 1, 4), (0, 4, 6))
+    assert microbatch_resharding.path_through((0, 0, 2, 2, 5), 2) == ((1, 0, 5),)
 
 
 def test_what_is_missing_is_weighed_by_costs_and_speeds():

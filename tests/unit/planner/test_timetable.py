@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from support.planning import jobs, plan_of, replay, wanted
 
 from elaswave.config import Schedule
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.plan import Plan, Task
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import (
+from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.plan import Plan, Task
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import (
     DIGITS,
     Op,
     Timetable,

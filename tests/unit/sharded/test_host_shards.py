@@ -8,8 +8,8 @@ import torch
 
 from elaswave.base.allocation import HUGE_PAGE_BYTES
 from elaswave.base.device import CPU
+from elaswave.communicator.spans import flat
 from elaswave.engines.sharded.host_shards import ShardMemory
-from elaswave.links.spans import flat
 
 SIZE = 2 * HUGE_PAGE_BYTES + 5
 

@@ -15,12 +15,12 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
+from elaswave.continual.binary import FieldAdam
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import ElasticSGD
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.unsharded_steps import assign, shard_in, sources
 from elaswave.errors import ConfigError
-from elaswave.lab.continual.binary import FieldAdam
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.state.sharded_leaves import WHOLE, ShardedLeaf
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))

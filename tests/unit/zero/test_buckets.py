@@ -12,7 +12,7 @@ from support.cuts import SIZES, any_layout, elements, layouts, square_sum_limbs
 from elaswave.base.ranges import Ranges, count, intersect, join
 from elaswave.config import ZeroLayout
 from elaswave.state.numerics.norm import norm_from_limbs
-from elaswave.state.zero.layout import Layout, cut
+from elaswave.state.zero.interleaved_layout import Layout, cut
 
 
 def ranges_of(layout: Layout, bucket: int) -> Ranges:

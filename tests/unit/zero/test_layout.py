@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.cuts import CHUNKS, KINDS, SIZES
 
 from elaswave.base.ranges import count, intersect
-from elaswave.state.zero.layout import Layout, cut
+from elaswave.state.zero.interleaved_layout import Layout, cut
 
 NUMBERS = st.integers(1, 9)
 

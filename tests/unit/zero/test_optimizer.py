@@ -13,7 +13,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
-from elaswave.state.zero.layout import cut
+from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer, runs_in_shard
 from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover
 

@@ -10,10 +10,10 @@ from support.rules import decaying
 from elaswave.errors import PeerLost
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.adamw import AdamW
-from elaswave.state.zero.layout import cut
+from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer
-from elaswave.state.zero.pool import Pool, ShardCopy
-from elaswave.state.zero.ring import RestorePlan, ShardOffer, choose, holders
+from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer, choose, holders
+from elaswave.state.zero.snapshots import Pool, ShardCopy
 
 LAYOUT = cut([1000, 300, 2], 3, chunk=64)
 SIZE = LAYOUT.num_elements

@@ -11,7 +11,7 @@ from support.fake_group import FakeNetwork
 
 from elaswave.base.ranges import Ranges, count
 from elaswave.errors import PeerLost
-from elaswave.state.zero.layout import Layout, addends, cut, diff, route, supply
+from elaswave.state.zero.interleaved_layout import Layout, addends, cut, diff, route, supply
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 
 KINDS = {"master": torch.float32, "steps": torch.int64, "low": torch.bfloat16, "flag": torch.uint8}

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.state.zero.ring import LostState, RestorePlan, ShardOffer, at_risk, choose, holders, most_copies
+from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, at_risk, choose, holders, most_copies
 
 
 def check_shares(domains, copies, found):

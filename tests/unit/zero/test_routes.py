@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from support.cuts import CHUNKS, KINDS, SIZES, any_layout, elements, layouts
 
 from elaswave.base.ranges import Ranges, count, intersect, join
-from elaswave.state.zero.layout import Layout, Transfer, addends, cut, diff, route, supply
+from elaswave.state.zero.interleaved_layout import Layout, Transfer, addends, cut, diff, route, supply
 
 NAMES = [f"w{i}" for i in range(10)]
 

@@ -26,7 +26,7 @@ from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
 from elaswave.script.loop.evaluation import share_list
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.passes import Attempt, Call, Knowledge, Report, after_pass
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 
 BeforeWork = Callable[[], AbstractContextManager[None]]
 """A function that returns the context for collectives that precede a batch's work, whose results aren't guessed."""
@@ -70,7 +70,9 @@ class Rounds:
             self.seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
         else:
             loop.status.num_evaluations += 1
-            self.seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.status.num_evaluations)
+            self.seed = rng_resharding.key_of(
+                loop.cursor.seed, loop.member.step, EVALUATION, loop.status.num_evaluations
+            )
             loop.seed_generators(self.seed, DATA)  # a stream or sampler must draw the same on all workers
 
     @contextmanager
@@ -111,7 +113,7 @@ class Rounds:
             return ((0, number) for number in range(position[1] + 1, len(loader)) if number % self.ranks in ranks())
 
         def load(number: int) -> Any:
-            with world.alone(), rng.restoring(rng.GLOBAL_GENERATORS):
+            with world.alone(), rng_resharding.restoring(rng_resharding.GLOBAL_GENERATORS):
                 return batches.get((0, number))
 
         as_rank = partial(loading_as_rank, group_size=self._partners)
@@ -194,7 +196,7 @@ class Rounds:
         imitated = ImitatedRank(self._in_world(rank), lambda name, value: gather(name, self._as_sent(value)))
         place = world.as_rank(imitated) if self._world_size > 1 else world.alone()
         if self._loop is None:
-            with rng.restoring(rng.GLOBAL_GENERATORS), place:
+            with rng_resharding.restoring(rng_resharding.GLOBAL_GENERATORS), place:
                 seed_all(*position)
                 yield
         else:

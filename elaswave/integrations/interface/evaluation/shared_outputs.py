@@ -16,7 +16,7 @@ from elaswave.job import Job, loop_of
 from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.evaluation import share_list
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 
 BYTES_PER_S = 3e8  # estimated speed of exchanging outputs
 FIXED_S = 2e-3  # and its fixed cost
@@ -173,7 +173,7 @@ class SharedOutputs:
 
         They can if they have only tensors and plain values, and the call draws no random numbers and changes no buffer.
         """
-        random_states = rng.SavedStates(rng.GLOBAL_GENERATORS)
+        random_states = rng_resharding.SavedStates(rng_resharding.GLOBAL_GENERATORS)
         clock = self._job.member.recorder.clock
         buffers = [(buffer, buffer._version) for module in self._modules for buffer in module.buffers()]
         self._job.member.await_device()
@@ -205,7 +205,7 @@ class SharedOutputs:
                 form.is_shared = self._job.on_main(lambda: form.is_cheap_to_send)
             if not form.is_shared:
                 return None
-            with rng.restoring(rng.GLOBAL_GENERATORS):
+            with rng_resharding.restoring(rng_resharding.GLOBAL_GENERATORS):
                 self._exchange_outputs(call_key, form, compute, call)
         return self._received[key].popleft() if self._received.get(key) else None  # none in a step that is repeated
 

@@ -26,7 +26,7 @@ from elaswave.script.variables.capture.records import (
 from elaswave.script.variables.library_objects import Outline
 from elaswave.script.variables.objects import length_of
 from elaswave.script.variables.undo import is_plain
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 from elaswave.state.states import is_immutable
 
 READ_EVERY = 8  # scans between two reads of a large array's sample, or of one of many arrays in a container
@@ -266,7 +266,7 @@ class Generator(Node):
         elif isinstance(thing, torch.Generator):
             details, data = thing.device.type != "cpu", state
         else:
-            details, data = rng.state_of(thing), b""
+            details, data = rng_resharding.state_of(thing), b""
         head = json.dumps(["generator", *name_of_class(self.kind), details], default=lambda part: part.tolist())
         self.report(scan, Change(self.address, True, head, data=data))
 
@@ -274,7 +274,7 @@ class Generator(Node):
 def _comparable_state(generator: Any) -> Any:
     if isinstance(generator, torch.Generator):
         return data_of(generator.get_state())
-    return generator.getstate() if isinstance(generator, random.Random) else rng.state_text(generator)
+    return generator.getstate() if isinstance(generator, random.Random) else rng_resharding.state_text(generator)
 
 
 class Uncopied(Node):

@@ -22,7 +22,7 @@ from elaswave.script.variables.capture.records import PART, RankValues, Record, 
 from elaswave.script.variables.capture.watch import Watch, is_of_library, node_type_of
 from elaswave.script.variables.library_objects import Verdict, verdict_on
 from elaswave.script.variables.objects import Roots, base_of
-from elaswave.state import rng, states
+from elaswave.state import rng_resharding, states
 
 IS_HEAP_TYPE = 1 << 9  # among the flags of a class
 Address = tuple[Any, ...]  # a root, then names, positions, and tuples with the text of a key
@@ -332,7 +332,7 @@ def _generator(details: list[Any], data: bytes, present: Any, device: torch.devi
         generator = present or kind(bits())
     else:
         raise NotRestorableError
-    rng.set_state(generator, state)
+    rng_resharding.set_state(generator, state)
     return generator
 
 

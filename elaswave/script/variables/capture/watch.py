@@ -31,7 +31,7 @@ from elaswave.script.variables.library_objects import (
     verdict_on,
 )
 from elaswave.script.variables.objects import CONTAINERS, Roots, base_of, is_of_script
-from elaswave.state import rng
+from elaswave.state import rng_resharding
 
 DEPTH_MAX = 64
 WORK_PER_NODE = 16
@@ -366,7 +366,7 @@ def node_type_of(thing: Any) -> type[Node] | None:
     node_type = _node_type_for(type(thing))
     if node_type is Array:
         return Array if is_readable(thing) else None
-    if node_type is Generator and any(thing is generator for generator in rng.GLOBAL_GENERATORS):
+    if node_type is Generator and any(thing is generator for generator in rng_resharding.GLOBAL_GENERATORS):
         return None
     if issubclass(type(thing), type):
         return Holder if is_of_script(module_of(thing)) and not issubclass(thing, Enum) else None
@@ -378,7 +378,7 @@ def _node_type_for(kind: type) -> type[Node] | None:
     """Return the class of node that watches objects of a type, by the type alone; None if they aren't watched."""
     if issubclass(kind, objects.ARRAYS):
         return Array if kind in (torch.Tensor, nn.Parameter, np.ndarray) else None
-    if issubclass(kind, rng.GENERATOR_TYPES):
+    if issubclass(kind, rng_resharding.GENERATOR_TYPES):
         return None if issubclass(kind, random.SystemRandom) else Generator
     if issubclass(kind, set | frozenset):
         return Members

@@ -6,10 +6,10 @@ import pytest
 import torch
 from support.tiny_gpt2 import save_tiny_gpt2
 
+from elaswave.continual.classp import CLASSP
+from elaswave.continual.ewc import mean_squares
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import facts
-from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import mean_squares
 
 
 @pytest.fixture

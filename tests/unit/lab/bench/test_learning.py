@@ -10,6 +10,8 @@ import torch
 from support.lazy import needs
 from torch.nn import functional
 
+from elaswave.continual import tasks
+from elaswave.continual.tasks import STREAMS, Stream, interval, permuted_digits
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import language, perceptrons
 from elaswave.lab.bench.continual import Experiment
@@ -24,8 +26,6 @@ from elaswave.lab.bench.perceptrons import (
     train,
 )
 from elaswave.lab.bench.result import at_least, spread
-from elaswave.lab.continual import tasks
-from elaswave.lab.continual.tasks import STREAMS, Stream, interval, permuted_digits
 
 JUDGED = [100, 101, 102]
 SMALL = Stream(make=partial(permuted_digits, tasks=2), epochs=1)

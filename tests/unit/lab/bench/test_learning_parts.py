@@ -7,8 +7,8 @@ import pytest
 import torch
 from support.lazy import needs
 
+from elaswave.continual.tasks import Stream, permuted_digits
 from elaswave.lab.bench import binary_nets, styles
-from elaswave.lab.continual.tasks import Stream, permuted_digits
 
 SMALL = Stream(make=lambda seed: permuted_digits(seed, tasks=2), epochs=1)
 pytestmark = needs("bench", "sklearn")

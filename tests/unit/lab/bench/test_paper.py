@@ -9,7 +9,7 @@ import pytest
 
 from elaswave.base.device import CPU
 from elaswave.config import from_mapping
-from elaswave.engines.layers.governor import Governor, WorkerLocation
+from elaswave.engines.pipeline.dvfs.governor import Governor, WorkerLocation
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import paced, paper, sizes, snapshot, throughput_jobs
 from elaswave.lab.bench.jobs import LoggedCommit, RecoveryCost, outcome

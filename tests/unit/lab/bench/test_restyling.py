@@ -6,7 +6,7 @@ import pytest
 import torch
 from support.restyling import TOKENS, Painter, Reader
 
-from elaswave.lab.continual.generator import Objective, Restyling, semantic_variations, trainable_copy
+from elaswave.continual.generator import Objective, Restyling, semantic_variations, trainable_copy
 
 
 def draws(seed: int = 0) -> torch.Generator:

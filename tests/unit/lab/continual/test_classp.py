@@ -11,7 +11,7 @@ from support.optimizing import check_moved_shard
 from support.rules import decaying
 from torch import nn
 
-from elaswave.lab.continual.classp import CLASSP
+from elaswave.continual.classp import CLASSP
 from elaswave.state.zero.schema import MASTER
 
 STEPS = 12

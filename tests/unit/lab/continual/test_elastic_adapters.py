@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader, TensorDataset
 from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
 from transformers.pytorch_utils import Conv1D
 
+from elaswave.continual.ewc import mean_squares
+from elaswave.continual.ewc_trainer import EWCTrainer
+from elaswave.continual.lora import ElasticAdapters
 from elaswave.errors import ConfigError
-from elaswave.lab.continual.ewc import mean_squares
-from elaswave.lab.continual.ewc_trainer import EWCTrainer
-from elaswave.lab.continual.lora import ElasticAdapters
 
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 STRENGTH = 30.0

@@ -14,9 +14,9 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
+from elaswave.continual.ewc import ElasticSGD, ElasticWeights, mean_squares
+from elaswave.continual.fisher import Fisher, backward_squared
 from elaswave.errors import ConfigError
-from elaswave.lab.continual.ewc import ElasticSGD, ElasticWeights, mean_squares
-from elaswave.lab.continual.fisher import Fisher, backward_squared
 
 RANDOM = torch.Generator().manual_seed(0)
 TASKS = [TensorDataset(*torch.randint(7, (2, 11), generator=RANDOM)) for _ in range(3)]

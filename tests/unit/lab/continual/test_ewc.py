@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.lab.continual.ewc import EWC
+from elaswave.continual.ewc import EWC
 
 NAMES = {"a": (3, 2), "b": (4,)}
 

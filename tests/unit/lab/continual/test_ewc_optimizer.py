@@ -8,7 +8,7 @@ from support.optimizing import check_moved_shard, fresh, gradients, train
 from support.rules import decaying
 from torch import nn
 
-from elaswave.lab.continual.ewc import EWC, ElasticSGD, estimated_steps
+from elaswave.continual.ewc import EWC, ElasticSGD, estimated_steps
 from elaswave.state.zero.schema import MASTER
 
 ENDS = (4, 9)

@@ -7,8 +7,8 @@ import torch
 from support.continual_script import language_model, trainer_arguments
 from support.lazy import needs
 
+from elaswave.continual.ewc import ElasticWeights, mean_squares
 from elaswave.errors import ConfigError
-from elaswave.lab.continual.ewc import ElasticWeights, mean_squares
 
 pytestmark = needs("transformers", "transformers")
 STRENGTH = 2000.0
@@ -20,7 +20,7 @@ def _three_workers(monkeypatch, as_in_a_new_process):
 
 
 def trainer_of(model, data, folder, ewc=None, kind="trainer", **options):
-    from elaswave.lab.continual.ewc_trainer import EWCTrainer
+    from elaswave.continual.ewc_trainer import EWCTrainer
 
     arguments = trainer_arguments(kind, output_dir=str(folder), **options)
     trainer = EWCTrainer(model, arguments, train_dataset=data, ewc=ewc or ElasticWeights(model, STRENGTH))
@@ -90,7 +90,7 @@ def test_a_trainer_of_trl_measures_by_its_own_loss_and_counts_no_tokens_for_that
     from tokenizers import Tokenizer, models
     from transformers import PreTrainedTokenizerFast
 
-    from elaswave.lab.continual.ewc_trainer import EWCTrainer
+    from elaswave.continual.ewc_trainer import EWCTrainer
 
     class Mine(EWCTrainer, trl.SFTTrainer):
         pass

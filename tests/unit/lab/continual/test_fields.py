@@ -7,7 +7,7 @@ import torch
 from support.optimizing import check_moved_shard, fresh, gradients, train
 from support.rules import decaying
 
-from elaswave.lab.continual.binary import FieldAdam, beta_at, divergence
+from elaswave.continual.binary import FieldAdam, beta_at, divergence
 from elaswave.state.zero.schema import MASTER
 
 OPTIONS = {"lr": 0.05, "strength": 0.3, "anneal_steps": 12}

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.continual import generator as adaptation
 from elaswave.errors import ConfigError
-from elaswave.lab.continual import generator as adaptation
 
 
 def rows(count: int, width: int = 16, seed: int = 0) -> torch.Tensor:

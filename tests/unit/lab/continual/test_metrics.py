@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from elaswave.lab.continual.tasks import interval, paired, scores
+from elaswave.continual.tasks import interval, paired, scores
 
 MATRIX = [[0.9, 0.2, 0.1], [0.6, 0.8, 0.3], [0.7, 0.5, 0.95]]
 

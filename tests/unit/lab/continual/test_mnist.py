@@ -6,10 +6,10 @@ import torch
 from support.payloads import FOLDER
 
 from elaswave.config import load
-from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
+from elaswave.continual import mnist
+from elaswave.engines.pipeline.data.dataset import build_dataset, task_span_of
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import gem_protocol
-from elaswave.lab.continual import mnist
 
 pytest.importorskip("mlxtend")
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 from support.lazy import needs
 
+from elaswave.continual import tasks
 from elaswave.errors import ConfigError
-from elaswave.lab.continual import tasks
 
 pytestmark = needs("bench", "sklearn")
 

@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from elaswave.communicator.group import GroupSpec
 from elaswave.lab.playback import mirrored_workers, recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.player import WAKE_S, Played, duration_s, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import COMPUTE, Kind, Trace
-from elaswave.links.group import GroupSpec
 
 FREE = {"hop_s": 0.0, "launch_s": 0.0, "call_s": 0.0, "python_s": 0.0, "kernel_s": 0.0, "contention": 0.0}
 UNIT_SPEEDS = {"device_speed": 1.0, "nvlink": 0.5, "network": 0.1, "pcie": 1.0, "agreement_s": 1.0}

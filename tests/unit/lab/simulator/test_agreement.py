@@ -2,8 +2,8 @@
 
 import pytest
 
+from elaswave.communicator.tree import position_of
 from elaswave.lab.simulator.agreement import agreement_s
-from elaswave.links.tree import position_of
 
 
 @pytest.mark.parametrize("workers", [1, 2, 9, 10, 73, 74, 585, 586])

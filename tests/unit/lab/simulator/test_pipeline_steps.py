@@ -5,8 +5,8 @@ from hypothesis import given, settings
 from support.planning import jobs, model_of, plan_of
 
 from elaswave.config import Parallelism, Schedule
-from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.engines.pipeline.planner.timetable import plan_timetable
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare, step_time
 
 

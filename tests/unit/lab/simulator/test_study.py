@@ -6,7 +6,7 @@ import pytest
 
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
-from elaswave.engines.layers.planner.frequency import ClockProfile
+from elaswave.engines.pipeline.planner.dvfs import ClockProfile
 from elaswave.lab.simulator.agreement import agreement_s
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, FailureKind
 from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, Study, live, report_of, summary

@@ -1,0 +1,89 @@
+"""Lets a thread beside the main one read the tensors of all workers on a host: only the main thread may use links.
+
+In place of signals, each worker counts rounds on a board in its memory, which the others read.
+"""
+
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from elaswave.communicator.collectives import ExposedTensors, packed_table_of
+from elaswave.communicator.link import Transfer, address_of
+from elaswave.errors import PeerLost
+
+if TYPE_CHECKING:
+    from elaswave.communicator.group import Group
+
+PAUSE_MIN_S = 5e-5  # before a board is read again; it doubles each time
+PAUSE_MAX_S = 1e-3
+
+
+class BackgroundReader:
+    """Reads the memory of a group's members, until the groups of its mesh are edited.
+
+    `board` is this worker's: the count of its rounds, then the number that it has passed in the last even round, and in
+    the last odd one. `boards` has the address of each member's board.
+    """
+
+    def __init__(self, group: "Group", board: torch.Tensor, boards: Sequence[int]) -> None:
+        self.rank = group.rank
+        self.size = group.size
+        self._group = group
+        self._mesh_edit_count = group.mesh.edit_count
+        self._board = board.numpy()
+        links = {rank: group.mesh.links.get(group.members[rank]) for rank in group.peer_ranks}
+        self._peers = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
+        self._never_set = threading.Event()  # only used to sleep
+
+    def serves(self, group: "Group") -> bool:
+        """Return whether this reader belongs to the group, and the mesh has not been edited since."""
+        return group is self._group and group.mesh.edit_count == self._mesh_edit_count
+
+    @contextmanager
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:
+        """Let all members read each other's tensors in place during this block; see `Group.exposing`."""
+        table = packed_table_of(tensors)
+        addresses = self._barrier(table.buffer_info()[0])
+        yield ExposedTensors(self.rank, table, addresses, self._copy_from_member, self._barrier)
+        self._barrier()
+
+    def _copy_from_member(self, rank: int, transfers: Sequence[Transfer]) -> None:
+        """Copy pieces of a member's memory; raise PeerLost, without a view's number, if it can't be read any more."""
+        _, memory = self._peers[rank]
+        if memory is None or not memory.copy(transfers):
+            raise PeerLost(0)
+
+    def _barrier(self, number: int = 0) -> list[int]:
+        """Wait until all members have called this, and return the `number` that each has passed, by rank.
+
+        It polls the counters in the members' memory, as this thread may send no messages.
+        """
+        # A board is [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
+        # enough, as no member gets more than one round ahead.
+        count = int(self._board[0]) + 1
+        self._board[1 + count % 2] = number
+        self._board[0] = count  # written last, as it lets the others go on
+        numbers = []
+        for rank in range(self.size):
+            board = self._board if rank == self.rank else np.zeros_like(self._board)
+            pause_s = PAUSE_MIN_S
+            while board[0] < count:
+                self._read_board(rank, board)
+                if board[0] < count:
+                    self._never_set.wait(pause_s)
+                    pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                    if not self.serves(self._group):
+                        raise PeerLost(0)
+            if rank != self.rank:
+                self._read_board(rank, board)  # again: the last read may have had the new count, but the old number
+            numbers.append(int(board[1 + count % 2]))
+        return numbers
+
+    def _read_board(self, rank: int, board: np.ndarray) -> None:
+        """Copy a member's barrier counters from its memory into `board`."""
+        board_address, _ = self._peers[rank]
+        self._copy_from_member(rank, [(board_address, address_of(board), board.nbytes)])

@@ -1,0 +1,420 @@
+"""Build what a config describes. Scheduled options are functions of the step, so no scheduler state needs saving.
+
+A script's optimizer keeps its groups. They may contain parameters of the modules given to `job.pipeline`, or of
+`model.parameters()`, which needs memory for the whole model. A function that makes the optimizer gets two groups: the
+matrices, and all other parameters with `weight_decay` 0. With `optimizer.decay = "all"`, all are in the first. With
+`groups=`, parameters with equal options form one group, and missing options are the optimizer's defaults.
+
+A run resumes with the same groups in any order. Other groups must train the same parameters, and have had equal state,
+such as step counts.
+
+A scheduler may change any option, but must depend only on the step's number. The defaults of a config's schedule adapt
+to a shorter run or a lower `lr`; an explicit warm-up may outlast the run.
+
+An optimizer may have `measures`, a function of the step's number. Where that returns true, the optimizer gets the mean
+of the squared gradients per sample, as `ewc` does at the end of each task. This needs `training.micro_batch_size = 1`.
+"""
+
+import contextlib
+import copy
+import inspect
+import os
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from functools import cached_property, partial
+from types import MethodType
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from elaswave.base.log import log
+from elaswave.base.plugins import Registry, import_named
+from elaswave.config import Config, Optimizer, Precision, Rates, Training
+from elaswave.engines.pipeline.data.dataset import Dataset, task_span_of
+from elaswave.engines.pipeline.data.microbatch import SampleIds, sample_ids
+from elaswave.engines.pipeline.data.torch_dataset import SeededLoading, SeedSample
+from elaswave.engines.pipeline.execution.counting import LossSum, count_elements
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.models.transformer import set_streams
+from elaswave.errors import ConfigError
+from elaswave.run.run_folder import current_run_folder
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
+from elaswave.state.numerics.flat_sums import Accumulator
+from elaswave.state.numerics.norm import rate_at
+from elaswave.state.rng_resharding import Streams
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.schema import MakeOptimizer, Options, options_of
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
+PROBES = 8  # samples that are inspected to find how many targets a sample has
+Batch = tuple[Any, Any]
+Split = Callable[[torch.Tensor], Batch]
+OPTIMIZERS: Mapping[str, type[torch.optim.Optimizer]] = Registry("optimizer.name", {"sgd": torch.optim.SGD})
+DTYPES = {Precision.FP32: torch.float32, Precision.BF16: torch.bfloat16}
+
+
+def _next_token(rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Split (batch, sequence + 1) tokens into inputs, and targets shifted by one; each is (batch, sequence)."""
+    return rows[:, :-1], rows[:, 1:]
+
+
+class MicroBatches:
+    """Chooses the samples of a micro-batch, and loads them."""
+
+    def __init__(self, training: Training, dataset: Dataset) -> None:
+        self._training = training
+        self._dataset = dataset
+        if not len(dataset):
+            raise ConfigError("dataset", type(dataset).__name__, "has no samples; check that it finds its files")
+        self._split: Split = getattr(dataset, "inputs_and_targets", _next_token)
+        self._dataset_batch: Callable[[Sequence[int]], Batch] | None = getattr(dataset, "batch", None)
+        self._loading = SeededLoading(never=getattr(dataset, "repeatable", False))
+        self._last_batch: tuple[Sequence[int], Batch] | None = None
+
+    def work(self, ids: Sequence[int]) -> float:
+        """Return a number proportional to the time that these samples take to compute; by default their count."""
+        weigh: Callable[[int], float] | None = getattr(self._dataset, "work", None)
+        return float(len(ids)) if weigh is None else float(sum(weigh(index) for index in ids))
+
+    @cached_property
+    def targets_per_sample(self) -> int:
+        """The assumed number of targets in a sample: the largest among a few samples, as they may differ.
+
+        Losses are divided by this nominal count until the end of a step, when the true count is known.
+        """
+        probes = [0]  # samples that are stacked all have one shape
+        if self._dataset_batch:
+            probes = getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset))))
+        return max(1, *(count_elements(self._load([index])[1]) for index in probes))
+
+    def ids(self, step: int, micro_batch: int) -> SampleIds:
+        """Return the data set's indices of a micro-batch's samples; any worker gets the same ones, at any time."""
+        size = self._training.micro_batch_size
+        seed = self._training.seed
+        first = (step - 1) * self._training.train_batch_size + micro_batch * size
+        if getattr(self._dataset, "in_order", False):
+            return SampleIds(range(first, first + size), seed, first)
+        first_step, first_sample, num_samples = task_span_of(self._dataset, step)
+        indices = sample_ids(
+            seed=seed,
+            step=step - first_step + 1,
+            micro_batch=micro_batch,
+            micro_batch_size=size,
+            train_batch_size=self._training.train_batch_size,
+            num_samples=num_samples,
+        )
+        return SampleIds((first_sample + index for index in indices), seed, first)
+
+    def batch(self, ids: Sequence[int]) -> Batch:
+        """Return the inputs and targets of these samples; the last batch is cached."""
+        if self._last_batch is None or not _same_samples(self._last_batch[0], ids):
+            self._last_batch = (ids, self._load(ids))
+        return self._last_batch[1]
+
+    def _load(self, ids: Sequence[int]) -> Batch:
+        return self._loading.load(ids, partial(self._make_batch, ids))
+
+    def _make_batch(self, ids: Sequence[int], seed_sample: SeedSample) -> Batch:
+        """Load these samples, and return their inputs and targets.
+
+        `seed_sample` seeds the global generators for the sample at a position in the batch.
+        """
+        if self._dataset_batch:
+            seed_sample(0)
+            return self._dataset_batch(ids)
+        samples = []
+        for position, index in enumerate(ids):
+            seed_sample(position)
+            samples.append(self._dataset.sample(index))
+        try:
+            rows = torch.stack(samples)
+        except (RuntimeError, TypeError) as error:
+            why = f"samples cannot be stacked: {error}; give it a method batch(ids) that returns (inputs, targets)"
+            raise ConfigError("dataset", type(self._dataset).__name__, why) from error
+        return self._split(rows)
+
+
+def _same_samples(ids: Sequence[int], other: Sequence[int]) -> bool:
+    """Return whether both lists name the same samples at the same position in the run, which seeds their loading."""
+    return ids is other or (tuple(ids) == tuple(other) and getattr(ids, "first", 0) == getattr(other, "first", 0))
+
+
+def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum | None = None) -> Stage:
+    """Build the model's stage, which holds no layers yet.
+
+    The stage reads from `dataset`, and its random streams are keyed by sample.
+    """
+    train = config.training
+    streams = Streams(train.seed)
+    source = MicroBatches(train, dataset)
+    source.batch(source.ids(1, 0))  # load the first micro-batch now, so that bad data is refused early
+    stage = Stage(
+        Layers(model, seed=train.seed, loss=loss),
+        source,
+        streams,
+        make_accumulator=partial(Accumulator, numerics=train.numerics),
+        set_streams=lambda module: set_streams(module, streams),
+        dtype=DTYPES[train.precision],
+        targets_per_step=train.train_batch_size * source.targets_per_sample,
+        checkpointing=train.activation_checkpointing,
+    )
+    stage.loss.samples_per_step = train.train_batch_size
+    stage.loss.load_batch = source.batch
+    return stage
+
+
+def check_squares(config: Config) -> None:
+    """Raise ConfigError unless a micro-batch is one sample: squared gradients are needed per sample."""
+    size = config.training.micro_batch_size
+    if size != 1:
+        raise ConfigError("training.micro_batch_size", size, "squared gradients per sample need 1")
+
+
+def optimizer_maker(config: Optimizer) -> MakeOptimizer:
+    """Return a function that makes the configured optimizer for some parameters, after checking its options."""
+    if config.name == "adamw":
+        _check_options(torch.optim.AdamW, config.options, {"betas", "eps", "weight_decay"})
+        return partial(
+            torch.optim.AdamW if config.options else AdamW,
+            lr=config.lr,
+            betas=(config.beta1, config.beta2),
+            eps=config.eps,
+            weight_decay=config.weight_decay,
+            **config.options,
+        )
+    kind = OPTIMIZERS.get(config.name) or import_named("optimizer.name", config.name, ("adamw", *OPTIMIZERS))
+    _check_options(kind, config.options)
+    return partial(kind, lr=config.lr, **config.options)
+
+
+def _check_options(
+    kind: Callable[..., object], options: Mapping[str, object], settings: AbstractSet[str] = frozenset()
+) -> None:
+    """Raise ConfigError for `optimizer.options` that the optimizer class `kind` doesn't take.
+
+    The arguments in `settings` are refused, too, as they have config fields of their own.
+    """
+    parameters = inspect.signature(kind).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return
+    known_options = sorted(parameters.keys() - {"params", "lr"} - settings)
+    for name, value in options.items():
+        if name not in known_options:
+            why = f"unknown option; known here: {', '.join(known_options)}"
+            raise ConfigError(f"optimizer.options.{name}", value, why)
+
+
+Schedule = Callable[[torch.optim.Optimizer], Any] | LRScheduler
+"""A function that makes an optimizer's scheduler, or a scheduler made for the optimizer that is sharded."""
+
+STEPS_KEPT = 64  # steps whose options are remembered, as a recovery may go back by a few steps
+STEPS_TRIED = 1000  # before training begins, so that a schedule that ends too early is refused at once
+
+
+class ScheduledOptions:
+    """The options that a scheduler gives an optimizer's groups, found by running it on a tiny optimizer."""
+
+    def __init__(
+        self,
+        make: Callable[[], torch.optim.Optimizer],
+        schedule: Callable[[torch.optim.Optimizer], Any],
+        steps: int,
+        excluded_options: Collection[str] = (),
+    ) -> None:
+        """Make the scheduler and try its first steps, so that one that ends too early is refused before training.
+
+        Args:
+            make: makes a tiny optimizer with the same groups as the real one.
+            schedule: makes the scheduler for such an optimizer.
+            steps: the number of steps of the training.
+            excluded_options: entries of the parameter groups that are left out of the results.
+        """
+        self._make = make
+        self._schedule = schedule
+        self._steps = steps
+        self._excluded_options = excluded_options
+        self._restart()
+        total = getattr(self._scheduler, "total_steps", None)
+        if isinstance(total, int) and total + 1 < steps:  # the scheduler doesn't step after the last step
+            raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
+        self.at(min(steps, STEPS_TRIED))
+
+    def at(self, step: int) -> Options:
+        """Return the options of all groups in a step, running the scheduler from the start if they were forgotten."""
+        if step <= self._step - len(self._recent):
+            self._restart()
+        if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
+            self._scheduler.jump(step - 1)
+            self._step = step - 1
+            self._recent.clear()
+        while self._step < step:
+            self._advance()
+            self._recent.append(options_of(self._optimizer, self._excluded_options))
+        return self._recent[step - self._step - 1]
+
+    def _restart(self) -> None:
+        """Go back to step 1 with a new tiny optimizer and scheduler, as a scheduler can't step backwards."""
+        self._optimizer = self._make()
+        _disable_step(self._optimizer)
+        try:
+            self._scheduler = self._schedule(self._optimizer)
+        except ConfigError:
+            raise
+        except (TypeError, ValueError, KeyError) as error:
+            name = getattr(self._schedule, "__name__", "")
+            raise ConfigError("schedule", name, f"cannot be made: {error}") from error
+        if isinstance(self._scheduler, ReduceLROnPlateau):
+            raise self._refuse("waits for a metric; use one that depends on the step alone, such as CosineAnnealingLR")
+        self._step = 1
+        self._recent = deque([options_of(self._optimizer, self._excluded_options)], maxlen=STEPS_KEPT)
+
+    def _advance(self) -> None:
+        try:
+            self._scheduler.step()
+        except (TypeError, ValueError) as error:
+            why = f"fails after step {self._step} of training.steps = {self._steps}: {error}"
+            raise self._refuse(why) from error
+        self._step += 1
+
+    def _refuse(self, why: str) -> ConfigError:
+        return ConfigError("schedule", type(self._scheduler).__name__, why)
+
+
+def _disable_step(optimizer: torch.optim.Optimizer) -> None:
+    """Replace the optimizer's step by a no-op, and suppress the schedulers' warnings about it."""
+
+    def step(self: torch.optim.Optimizer, closure: object = None) -> None: ...
+
+    step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
+    optimizer.step = MethodType(step, optimizer)  # type: ignore[method-assign]
+    optimizer._opt_called = True  # type: ignore[attr-defined]
+
+
+def is_scheduler(schedule: object) -> "TypeIs[LRScheduler]":
+    return not isinstance(schedule, type) and hasattr(schedule, "step") and hasattr(schedule, "optimizer")
+
+
+def scheduler_copier(
+    scheduler: LRScheduler, optimizer: torch.optim.Optimizer, stand_in: torch.optim.Optimizer
+) -> Callable[[torch.optim.Optimizer], LRScheduler]:
+    """Return a function that gives any optimizer a copy of the scheduler of `optimizer`.
+
+    `stand_in` is a tiny optimizer with the same groups, so that the copies don't include the model's parameters.
+    """
+    if scheduler.optimizer is not optimizer:
+        raise ConfigError("schedule", type(scheduler).__name__, "was made for another optimizer than the one given")
+    kept = copy.deepcopy(scheduler, {id(optimizer): stand_in})
+    return lambda optimizer: copy.deepcopy(kept, {id(stand_in): optimizer})
+
+
+ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
+
+
+def schedule_of(config: Config) -> ConfigSchedule:
+    """Return a function that makes the config's scheduler: the named one, or else the built-in `WarmupCosine`."""
+    settings = config.optimizer
+    if settings.scheduler:
+        return _named_schedule(settings)
+    return partial(WarmupCosine, config=settings, steps=config.training.steps)
+
+
+def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
+    """Return the schedule that the config sets for an optimizer that the script made; None if it sets nothing."""
+    settings = config.optimizer
+    if began_with_config_rates(config):
+        if os.environ.get("RANK", "0") == "0":
+            text = (
+                f"learning rates stay those of the config (optimizer.lr = {settings.lr:g}), as this training began so"
+            )
+            log.warning(f"{text}; for others, give job.shard a schedule")
+        return partial(_schedule_with_config_rates, config=config)
+    if settings.scheduler:
+        return _named_schedule(settings)
+    set_fields = settings.model_fields_set
+    if not set_fields & {"warmup_steps", "schedule", "min_lr"}:
+        return None
+    # What the user has not set must not change the optimizer's own rates.
+    neutral: dict[str, Any] = {} if "warmup_steps" in set_fields else {"warmup_steps": 0}
+    if not set_fields & {"schedule", "min_lr"}:
+        neutral["schedule"] = Rates.CONSTANT
+    settings = settings.model_copy(update=neutral)
+    return partial(WarmupCosine, config=settings, steps=config.training.steps, ends_at_min_lr="min_lr" in set_fields)
+
+
+def began_with_config_rates(config: Config) -> bool:
+    """Return whether this run resumes a training whose learning rates come from the config, not from the optimizer.
+
+    Such a training began with the first release, which ignored the optimizer's rates. All workers get the same answer.
+    """
+    if not config.checkpoint.resume:
+        return False
+    run_folder = current_run_folder()
+    folder = folders.folder_of_job(config, run_folder)
+    written = [] if run_folder is None or folder is None else folders.list_checkpoints(folder, run_folder.name)
+    with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
+        if written:
+            origin = written[-1]
+        elif config.checkpoint.resume == folders.AUTO:
+            origin = folders.find_resumable(config, run_folder, lambda manifest: "")
+        else:
+            origin = folders.resolve(config.checkpoint.resume, run_folder)
+        return origin is not None and read_manifest(origin).rates_by_config
+    return False
+
+
+def _schedule_with_config_rates(optimizer: torch.optim.Optimizer, config: Config) -> "WarmupCosine":
+    """Overwrite the optimizer's rates with the config's, and schedule them; see `began_with_config_rates`."""
+    for group in optimizer.param_groups:
+        group["lr"] = config.optimizer.lr
+    return WarmupCosine(optimizer, config.optimizer, config.training.steps)
+
+
+class WarmupCosine:
+    """A scheduler that applies warm-up and cosine decay to each group's own learning rate.
+
+    With `ends_at_min_lr`, the largest rate decays to `min_lr`, the others in proportion; otherwise each rate decays to
+    `min_lr / lr` of itself.
+    """
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, config: Optimizer, steps: int, *, ends_at_min_lr: bool = False
+    ) -> None:
+        self._groups = optimizer.param_groups
+        self._config = config
+        self._steps = steps
+        self._rates = [float(group["lr"]) for group in self._groups]
+        peak = max(self._rates)
+        decays = config.schedule is Rates.COSINE
+        if decays and ends_at_min_lr and peak < config.min_lr:
+            raise ConfigError("optimizer.min_lr", config.min_lr, f"must not exceed the optimizer's own rate, {peak}")
+        reference_rate = (peak if ends_at_min_lr else config.lr) or 1.0
+        self._ends = [config.min_lr * (rate / reference_rate) if decays else None for rate in self._rates]
+        self.jump(1)
+
+    def jump(self, step: int) -> None:
+        """Set the learning rates to those of a step, without going through the steps before it."""
+        self._step = step
+        for group, rate, end in zip(self._groups, self._rates, self._ends, strict=True):
+            group["lr"] = rate_at(step, self._steps, peak=rate, end=end, warmup_steps=self._config.warmup_steps)
+
+    def step(self) -> None:
+        self.jump(self._step + 1)
+
+
+def _named_schedule(config: Optimizer) -> ConfigSchedule:
+    """Return a function that makes the scheduler which `optimizer.scheduler` names, with its options."""
+    kind = import_named("optimizer.scheduler", config.scheduler, ())
+
+    def make_scheduler(optimizer: torch.optim.Optimizer) -> Any:
+        try:
+            return kind(optimizer, **config.scheduler_options)
+        except (TypeError, ValueError) as error:
+            raise ConfigError("optimizer.scheduler_options", config.scheduler_options, str(error)) from error
+
+    return make_scheduler

@@ -1,0 +1,289 @@
+"""The interface of data sets, and samples cut from a stream of tokens.
+
+Besides torch's datasets, `job.pipeline` takes an object with `__len__`, `sample(index)`, which returns tensors of one
+shape, and `identity()`, a string that identifies the data. It is shuffled, unless `in_order = True`. These methods are
+optional:
+
+- `inputs_and_targets(rows)` splits a stack of samples. By default each token predicts the next.
+- `batch(ids)` returns (inputs, targets) for samples that cannot be stacked.
+- `work(index)` is proportional to a sample's compute time, so that long samples don't make a worker a straggler.
+"""
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_leaves
+
+from elaswave.base.plugins import Registry, call_factory, import_named
+from elaswave.base.splitmix import mix
+from elaswave.config import FILE_SOURCES, SOURCES, Config, Data, Model
+from elaswave.engines.pipeline.data.held_out import Subset, hold_out
+from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
+from elaswave.engines.pipeline.data.tokens import (
+    SCAN_TOKENS,
+    check_size,
+    check_vocabulary,
+    describe_size,
+    num_samples,
+    open_tokens,
+    tokens_of_task,
+)
+from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
+from elaswave.engines.pipeline.models.completion import complete
+from elaswave.engines.pipeline.models.transformer import MASK
+from elaswave.errors import ConfigError
+
+DIGEST_BLOCKS = 256
+DIGEST_BLOCK_TOKENS = 1 << 16
+
+
+class Dataset(Protocol):
+    """The interface of a data set whose samples are read by number.
+
+    Optional members:
+
+    - `inputs_and_targets(rows)` splits a stack of samples; without it, each token predicts the next.
+    - `batch(ids)` makes inputs and targets of samples that cannot be stacked, instead of `inputs_and_targets`.
+    - `work(index)`: a number that the time to compute a sample is proportional to, such as its tokens.
+    - `in_order = True`: read samples in order, not shuffled.
+    - `repeatable = True`: samples draw nothing from global generators, so those needn't be watched.
+    """
+
+    def __len__(self) -> int: ...
+
+    def sample(self, index: int) -> torch.Tensor:
+        """Return sample `index`, such as int64 tokens, (sequence_length + 1,); all samples have one shape and dtype."""
+        ...
+
+    def identity(self) -> str:
+        """Return a digest of the content, the same on every worker."""
+        ...
+
+
+class TokenDataset:
+    """A stream of tokens cut into samples. Each begins with the token that is the last target of the sample before."""
+
+    repeatable = True
+
+    def __init__(self, tokens: np.ndarray, sequence_length: int, vocabulary: int) -> None:
+        self._tokens = tokens
+        self.num_tokens = len(tokens)
+        self.sequence_length = sequence_length
+        self._vocabulary = vocabulary
+        check_vocabulary(tokens[:SCAN_TOKENS], vocabulary)
+
+    def __len__(self) -> int:
+        return num_samples(self.num_tokens, self.sequence_length)
+
+    def sample(self, index: int) -> torch.Tensor:
+        start = index * self.sequence_length
+        tokens = self._tokens[start : start + self.sequence_length + 1].astype(np.int64)
+        check_vocabulary(tokens, self._vocabulary)
+        return torch.from_numpy(tokens)
+
+    def identity(self) -> str:
+        """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many."""
+        digest = hashlib.sha256(f"{self._tokens.dtype} {len(self._tokens)}".encode())
+        stride = max(DIGEST_BLOCK_TOKENS, -(-len(self._tokens) // DIGEST_BLOCKS))
+        for start in range(0, len(self._tokens), stride):
+            digest.update(np.ascontiguousarray(self._tokens[start : start + DIGEST_BLOCK_TOKENS]).data)
+        return digest.hexdigest()[:16]
+
+
+MASKED_SHARE = 0.15  # share of a sample's tokens that are masked, as in BERT
+
+
+class MaskedDataset:
+    """Samples of another data set, of at least 2 tokens, with the same number of tokens masked in each."""
+
+    repeatable = True
+
+    def __init__(self, tokens: Dataset, sequence_length: int) -> None:
+        self._tokens = tokens
+        self._sequence_length = sequence_length
+        self._num_masked = max(1, round(MASKED_SHARE * sequence_length))
+
+    def __len__(self) -> int:
+        return len(self._tokens)
+
+    def sample(self, index: int) -> torch.Tensor:
+        """Return sample `index` as int64: its tokens, partly masked, then the originals of the masked ones."""
+        tokens = self._tokens.sample(index)[: self._sequence_length]
+        positions = torch.tensor(self._masked_positions(index))
+        return torch.cat([tokens.index_fill(0, positions, MASK), tokens[positions]])
+
+    def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Split (batch, sequence + masked) into tokens (batch, sequence) and the masked originals (batch, masked)."""
+        return rows[:, : self._sequence_length], rows[:, self._sequence_length :]
+
+    def identity(self) -> str:
+        return f"{self._tokens.identity()}-masked-{self._num_masked}"
+
+    def _masked_positions(self, index: int) -> list[int]:
+        """Return the positions to mask in sample `index`; they are pseudo-random, and the same each time."""
+        return sorted(permute(i, self._sequence_length, mix(index)) for i in range(self._num_masked))
+
+
+# A sequence of tasks: the step alone determines which data it reads, so a change of task moves no state.
+
+
+class TaskSequence:
+    """The samples of all tasks, one after the other. Each task is (first step, data); the first begins with step 1."""
+
+    def __init__(self, tasks: Sequence[tuple[int, Dataset]]) -> None:
+        """Join the data sets of `tasks`, each (first step, data); raise ConfigError unless their samples are alike."""
+        self._first_steps = [step for step, _ in tasks]
+        self._datasets = [data for _, data in tasks]
+        self._first_samples = list(accumulate((len(dataset) for dataset in self._datasets), initial=0))
+        self.repeatable = all(getattr(dataset, "repeatable", False) for dataset in self._datasets)
+        for number, dataset in enumerate(self._datasets):
+            if getattr(dataset, "in_order", False):
+                why = "a stream has no end, so no task can follow it; give data with __len__ and __getitem__"
+                raise ConfigError(_source_key(number), type(dataset).__name__, why)
+        formats = [_sample_format(dataset) for dataset in self._datasets]
+        for number, sample_format in enumerate(formats):
+            if sample_format != formats[0]:
+                tensors = sample_format[0]
+                why = f"its samples are {tensors}, those of the first task {formats[0][0]}, or are split differently"
+                raise ConfigError(_source_key(number), type(self._datasets[number]).__name__, why)
+        if split := getattr(self._datasets[0], "inputs_and_targets", None):
+            self.inputs_and_targets: Callable[[torch.Tensor], tuple[Any, torch.Tensor]] = split
+        if hasattr(self._datasets[0], "batch"):
+            self.batch: Callable[[Sequence[int]], tuple[Any, Any]] = self._batch
+
+    def __len__(self) -> int:
+        return self._first_samples[-1]
+
+    def sample(self, index: int) -> torch.Tensor:
+        task = self._task_of(index)
+        return self._datasets[task].sample(index - self._first_samples[task])
+
+    def _batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
+        """Let the task that these samples belong to make their batch; it is `batch` if the tasks have that method."""
+        task = self._task_of(ids[0])
+        dataset: Any = self._datasets[task]
+        local = [index - self._first_samples[task] for index in ids]
+        return dataset.batch(SampleIds(local, ids.seed, ids.first) if isinstance(ids, SampleIds) else local)
+
+    def _task_of(self, index: int) -> int:
+        return bisect_right(self._first_samples, index) - 1
+
+    def task_span(self, step: int) -> tuple[int, int, int]:
+        """Return the first step, the first sample and the number of samples of the task that a step trains on."""
+        task = bisect_right(self._first_steps, step) - 1
+        return self._first_steps[task], self._first_samples[task], len(self._datasets[task])
+
+    def identity(self) -> str:
+        text = " ".join(
+            f"{step} {dataset.identity()}" for step, dataset in zip(self._first_steps, self._datasets, strict=True)
+        )
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def task_span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
+    """Return the first step, the first sample and the number of samples of the task that a step belongs to."""
+    return dataset.task_span(step) if isinstance(dataset, TaskSequence) else (1, 0, len(dataset))
+
+
+def _source_key(number: int) -> str:
+    """Return the key in the config that names the data of a task."""
+    return f"data.switches.{number - 1}.source" if number else "data.source"
+
+
+def _sample_format(data: Dataset) -> tuple[str, object]:
+    """Return what must be equal in all tasks: the samples' tensors in words, and how they become inputs and targets."""
+    if batch := getattr(data, "batch", None):
+        parts = [x for x in tree_leaves(batch([0])) if isinstance(x, torch.Tensor)]
+        return " and ".join(f"{x.dim()} dims of {x.dtype}" for x in parts), "batch"  # sizes may differ
+    sample = data.sample(0)
+    kind = type(data.whole if isinstance(data, Subset) else data)
+    return f"{tuple(sample.shape)} {sample.dtype}", getattr(kind, "inputs_and_targets", None)
+
+
+SOURCE_FACTORIES: Mapping[str, Callable[..., Dataset]] = Registry("data.source", {})
+"""The factory of each data source: (config, number of the task) or (config) -> data set."""
+
+
+def build_dataset(config: Config) -> Dataset:
+    """Open the samples that a config trains on."""
+    return split_data(config)[0]
+
+
+def split_data(config: Config) -> tuple[Dataset, dict[str, Dataset]]:
+    """Open a config's data; returns the samples to train on, and the held-out sets by name."""
+    config = complete(config)
+    data = config.data
+    tasks = [(1, "data", data.source, data.path)]
+    tasks += [(task.step, f"data.switches.{n}", task.source, task.path) for n, task in enumerate(data.switches)]
+    trained: list[tuple[int, Dataset]] = []
+    held_out: dict[str, Dataset] = {}
+    for number, (step, section, source, path) in enumerate(tasks):
+        dataset = _open_task(config, source, path, section, number)
+        if data.held_out:
+            name = Path(path).name or source
+            name = f"task {number + 1} ({name})" if data.switches else name
+            dataset, held_out[name] = _split_task(dataset, data.held_out)
+        trained.append((step, dataset))
+    return TaskSequence(trained) if data.switches else trained[0][1], held_out
+
+
+def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
+    """Split a task's data into the samples to train on, and `count` others for evaluation."""
+    if getattr(dataset, "in_order", False):
+        why = "nothing can be held out of a stream; give data with __len__ and __getitem__, and without in_order"
+        raise ConfigError("data.held_out", count, why)
+    # Neighbouring samples of a text are alike, so a text's end is held out rather than a random choice.
+    is_text = isinstance(dataset, TokenDataset | MaskedDataset)
+    return hold_out(dataset, count, is_shuffled=not is_text)
+
+
+def _open_task(config: Config, source: str, path: str, section: str, number: int) -> Dataset:
+    """Open the data set of one task of the training, and check that it has enough samples.
+
+    Args:
+        section: the config section that names `source` and `path`, for messages.
+        number: the task's index: 0 for `data`, and from 1 for `data.switches`.
+    """
+    if ":" in source:
+        dataset = _open_custom(config, source)
+    elif source in SOURCE_FACTORIES:
+        dataset = call_factory(f"{section}.source", source, SOURCE_FACTORIES[source], config, number)
+    elif source == "masked":
+        dataset = _open_masked(config.model)
+    else:
+        tokens = tokens_of_task(config, source, path)
+        dataset = TokenDataset(tokens, config.model.sequence_length, config.model.vocabulary)
+    key, value = (f"{section}.path", path) if source in FILE_SOURCES else (f"{section}.source", source)
+    check_size(config, key, value, len(dataset), _describe_size(dataset))
+    return dataset
+
+
+def _open_custom(config: Config, source: str) -> Dataset:
+    """Import and call the user's factory that `source` names as `module:name`, and return its data set."""
+    dataset = call_factory("data.source", source, import_named("data.source", source, SOURCES), config)
+    if any(hasattr(dataset, way) for way in ("__getitem__", "__iter__")):
+        dataset = as_indexed_dataset(dataset, config.training.train_batch_size, config.training.seed)
+    if missing := [method for method in ("__len__", "sample", "identity") if not hasattr(dataset, method)]:
+        raise ConfigError("data.source", source, f"lacks {' and '.join(missing)}")
+    return dataset
+
+
+def _open_masked(model: Model) -> Dataset:
+    """Return the built-in data for masked language models: the bytes of Python's standard library."""
+    if model.sequence_length < 2:
+        why = "masked data needs at least 2: one stays visible"
+        raise ConfigError("model.sequence_length", model.sequence_length, why)
+    tokens = open_tokens("stdlib", Path(), Data())
+    return MaskedDataset(TokenDataset(tokens, model.sequence_length, model.vocabulary), model.sequence_length)
+
+
+def _describe_size(dataset: Dataset) -> str:
+    if isinstance(dataset, TokenDataset):
+        return describe_size(dataset.num_tokens, dataset.sequence_length)
+    return f"{len(dataset)} samples"

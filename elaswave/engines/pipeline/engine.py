@@ -1,0 +1,521 @@
+"""The engine for models of layers: it plans the work, restores state in place, and continues an interrupted step."""
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
+
+from elaswave.base import device
+from elaswave.base.allocation import release_freed_memory
+from elaswave.base.clock import Clock
+from elaswave.base.ranges import ranges_of
+from elaswave.base.topology import View, machines
+from elaswave.communicator.group import Group, GroupSpec
+from elaswave.config import Parallelism, PolicyName
+from elaswave.core.collective_backend import gather_rows, signed, unsigned
+from elaswave.core.ending import leave_with_block
+from elaswave.core.engine import Engine, StepResult
+from elaswave.core.identity import job_identity, shapes_identity
+from elaswave.core.member import Member
+from elaswave.core.step import record_commit
+from elaswave.engines.pipeline.checkpoints import ShardSaver
+from elaswave.engines.pipeline.dvfs.governor import Governor, location_of
+from elaswave.engines.pipeline.exchange import device_messages, partners_in
+from elaswave.engines.pipeline.execution.executor import Executor, MarkPart, Operation, Passes, operations, passes_of
+from elaswave.engines.pipeline.execution.parameter_table import BucketKey
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.join_memory import await_room
+from elaswave.engines.pipeline.measurements import Pacing
+from elaswave.engines.pipeline.migration import Migration, make_thread
+from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
+from elaswave.engines.pipeline.planner.scheduler import POLICIES
+from elaswave.engines.pipeline.planner.timetable import Transfer, plan_timetable, transfer_order
+from elaswave.engines.pipeline.rechecks import LayersRechecks
+from elaswave.engines.pipeline.restore import Restored, restore
+from elaswave.engines.pipeline.sharded_state import LocalShards, ShardedState
+from elaswave.engines.pipeline.step import LayersStep
+from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.launch.worker.arrival import is_spare
+from elaswave.launch.worker.node_client import NodeClient
+from elaswave.run.event_fields import Error, RecoveryFields
+from elaswave.run.events import FOR_STRAGGLER, Phase
+from elaswave.state.numerics.digests import combine
+from elaswave.state.numerics.scales import FIRST, Scales
+from elaswave.state.zero.snapshot_ring import at_risk, with_owners
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.handles import ModelHandle, OptimizerHandle
+
+
+class Agenda:
+    """A member's operations for some tasks, and the order in which its team sends the results."""
+
+    def __init__(
+        self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
+    ) -> None:
+        """Order the passes of `tasks` (micro-batches to compute) for the member with this index in the plan.
+
+        `costs` has the relative time of each layer.
+        """
+        self._tasks = tasks
+        self._costs = costs
+        self._speeds = plan.speeds
+        self._table = None
+        self.operations: tuple[Operation, ...] = ()
+        if tasks:
+            self._table = plan_timetable(plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, member)
+            self.operations = operations(tasks, self._table.ops[member])
+
+    @cached_property
+    def transfers(self) -> tuple[Transfer, ...]:
+        """The messages between stages, in the order in which all members post them."""
+        return () if self._table is None else transfer_order(self._table, self._tasks, self._costs, self._speeds)
+
+
+class OpenStep:
+    """Progress of the step after the last committed one.
+
+    Attributes:
+        micro_batches: ids of the micro-batches of which this worker computes some part now: its share of the step, or
+            of what is left.
+        computed_passes: the passes of the step that are known to have been computed, whether kept or lost.
+        is_resumed: this worker keeps its gradient sums of an earlier attempt.
+        sends_through_host: activations of the last attempt went from device to device over the built-in transport.
+        scales: the scales of the gradient sums. They are those of the last committed step, unless the step is computed
+            again because some gradient did not fit.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._plan = EMPTY_PLAN
+        self._tasks = tuple[Task, ...]()
+        self._began_s = 0.0
+        self.busy_s = 0.0
+        self.agenda = Agenda(EMPTY_PLAN, (), 0, Parallelism(), ())
+        self.sends_through_host = False
+        self.computed_passes = Passes()
+        self.is_computing = False
+        self.is_resumed = False
+        self.scales: Scales = FIRST
+        self.micro_batches: tuple[int, ...] = ()
+
+    def set_tasks(
+        self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
+    ) -> None:
+        """Set the micro-batches that the next attempt computes, and order this member's operations for them."""
+        if plan is not self._plan or tasks is not self._tasks:
+            self._plan = plan
+            self._tasks = tasks
+            self.micro_batches = micro_batches(tasks, len(plan.worker_ids))[member]
+            self.agenda = Agenda(plan, tasks, member, parallelism, costs)
+
+    def begin(self, stage: Stage) -> None:
+        """Begin an attempt: start timing it, and clear the gradient sums unless it continues an earlier attempt."""
+        self._began_s = self._clock.monotonic()
+        self.busy_s = 0.0
+        self.is_computing = True
+        stage.meter.begin(is_whole_step=not self.is_resumed)
+        if not self.is_resumed:
+            stage.gradients.begin()
+
+    def age_s(self) -> float:
+        return self._clock.monotonic() - self._began_s
+
+    def interrupt(self, alive: Sequence[str]) -> None:
+        """Count the passes of workers that are not `alive` as computed but lost, if the step was being computed.
+
+        The recovery reports from these passes how much work is repeated.
+        """
+        if self.is_computing:
+            gone = {member for member, worker_id in enumerate(self._plan.worker_ids) if worker_id not in alive}
+            self.computed_passes |= passes_of(self._tasks, gone)
+
+    def resume(self, computed_passes: Passes, *, keeps_sums: bool) -> None:
+        """Prepare for another attempt at the step, which continues with the gradient sums so far if `keeps_sums`."""
+        self.is_computing = False
+        self.is_resumed = keeps_sums
+        self.computed_passes = computed_passes
+
+    def close(self) -> None:
+        """Forget all progress, so that the next attempt computes a whole step."""
+        self.resume(Passes(), keeps_sums=False)
+
+
+def operations_of(
+    plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
+) -> tuple[Operation, ...]:
+    """Return in order the forward and backward passes that one member of a plan runs for these tasks."""
+    return Agenda(plan, tasks, member, parallelism, costs).operations
+
+
+class LayersEngine(Engine):
+    """Trains a model of layers. Each worker has some of them, and a shard of the optimizer's state."""
+
+    saves_memory = (
+        "lower training.micro_batch_size, turn training.activation_checkpointing on, or cut the model into more "
+        "parallelism.stages"
+    )
+
+    def __init__(self, member: Member) -> None:
+        self.policy = POLICIES[member.config.planner.policy]
+        member.config = self.policy.config(member.config)
+        config = member.config
+        self.member = member
+        self.model: ModelHandle | None = None
+        self.optimizer: OptimizerHandle | None = None
+        self.state = ShardedState(config.snapshot)
+        self.saver = ShardSaver(member, self.state, lambda: self.model_handle)
+        self.closing_step = LayersStep(self)
+        self.rechecks = LayersRechecks(self)
+        self.governor = Governor(config, member.recorder)
+        self.pacing = Pacing(config, self.governor)
+        self.open_step = OpenStep(member.recorder.clock)
+        self.background_thread = make_thread()
+        self._at_risk: tuple[int, ...] = ()  # members whose state is on one machine, as last warned of
+
+    def identity(self) -> dict[str, str]:
+        """Return the settings that all members must share: config, data, optimizer and the parameters' shapes."""
+        optimizer = {} if self.optimizer is None else self.optimizer.settings()
+        settings = optimizer | shapes_identity(self.stage.layers.table.shapes())
+        return job_identity(self.member.config, self.member.data_identity, settings)
+
+    def prepare(self) -> None:
+        """Set up the accelerator, if any, and wait for enough memory, before this worker asks for a rank.
+
+        A standby doesn't wait, as its agent has kept room for it.
+        """
+        if self.member.device_kind != str(device.CPU):  # reading `device_kind` raises Dismissed; `device` would not
+            _ = self.member.device  # the first read sets the device up
+        if isinstance(self.member.client, NodeClient) and self.member.view is None and not is_spare():
+            await_room(self, self.member.client)
+
+    def begin(self) -> None:
+        """Put the stage on this worker's device, tell the backend its peers, and take control of the device's clock."""
+        self.stage.set_device(self.member.device)
+        self.member.collective_backend.partners_in = partial(partners_in, self)
+        self.governor.open(location_of(self.member.rank, self.member.device))
+
+    # -- used by the parts of a step ---------------------------------------------------------------------------
+
+    @property
+    def plan(self) -> Plan:
+        return self.pacing.present_plan
+
+    @property
+    def model_handle(self) -> "ModelHandle":
+        assert self.model is not None, "call job.pipeline(model, dataset) first"
+        return self.model
+
+    @property
+    def optimizer_handle(self) -> "OptimizerHandle":
+        assert self.optimizer is not None, "call job.optimizer(...) first"
+        return self.optimizer
+
+    @property
+    def stage(self) -> Stage:
+        return self.model_handle.stage
+
+    @property
+    def shards(self) -> LocalShards:
+        return self.state.shards
+
+    @property
+    def migration(self) -> Migration:
+        return self.state.migration
+
+    def buckets(self) -> list[tuple[int, BucketKey, Group]]:
+        """Return (number, units, process group) for each bucket, a flat buffer of weights, that this worker holds.
+
+        They are ordered so that neighbouring stages don't wait for each other in a chain.
+        """
+        member = self.member
+        plan = self.plan
+        buckets = []
+        for number in sorted(range(len(plan.buckets)), key=lambda number: (number % 2, number % 4, number)):
+            bucket = plan.buckets[number]
+            if member.index in bucket.members:
+                has_all_members = len(bucket.members) == len(plan.worker_ids)
+                group = member.world() if has_all_members else member.mesh.group(bucket_group(number))
+                buckets.append((number, bucket.units, group))
+        return buckets
+
+    def poll(self) -> None:
+        """Make progress on messages and background transfers, and detect failed members; called between operations."""
+        self.member.mesh.poll()
+        self.migration.progress()
+        self.shards.pool.progress()
+        self.saver.poll_arrival()
+        self.member.keep_pace()
+        self.pacing.choose_clocks()
+        if not self.member.has_committed_step:
+            release_freed_memory()  # the first step needs the most memory, as freed blocks don't fit yet
+
+    def note_computing(self, seconds: float) -> None:
+        self.open_step.busy_s += seconds
+
+    def set_tasks(self, tasks: tuple[Task, ...]) -> None:
+        """Set the micro-batches that the next attempt at a step computes, under the present plan."""
+        member = self.member
+        self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+
+    def agenda_for(self, tasks: tuple[Task, ...]) -> Agenda:
+        """Return this worker's passes and messages for some micro-batches, in order, under the present plan."""
+        return Agenda(self.plan, tasks, self.member.index, self.member.config.parallelism, self.pacing.costs)
+
+    def compute(self, agenda: Agenda, mark_part: MarkPart, computed_passes: Passes | None = None) -> None:
+        """Run this worker's forward and backward passes of an agenda, exchanging activations with other stages.
+
+        Args:
+            mark_part: gives the context in which each pass runs, as `Member.part` does.
+            computed_passes: a set to which finished passes are added, so that a recovery knows of them.
+        """
+        member = self.member
+        messages = device_messages(self, agenda)
+        mark_part = self.governor.throttled(mark_part, self.stage.device, self.stage.meter.note_idle)
+        executor = Executor(
+            self.stage, member.world(), member.step + 1, mark_part, self.poll, computed_passes, messages
+        )
+        executor.run(agenda.operations)
+
+    def own_layers_in(self, plan: Plan) -> tuple[int, ...]:
+        own_id = self.member.client.worker_id
+        return plan.layers[plan.index_of(own_id)] if own_id in plan.worker_ids else ()
+
+    # -- a step ------------------------------------------------------------------------------------------------
+
+    def reduce(self) -> None:
+        self.closing_step.reduce()
+
+    def update(self) -> None:
+        self.closing_step.update()
+
+    def agree_on_step(self) -> StepResult:
+        return self.closing_step.agree()
+
+    def report_step(self, result: StepResult) -> None:
+        self.closing_step.report(result)
+        self.rechecks.note_commit(result.digest)
+
+    def secure_step(self) -> None:
+        self.closing_step.secure()
+
+    # -- into a view -------------------------------------------------------------------------------------------
+
+    def release(self) -> None:
+        self.state.release()
+
+    def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
+        """Plan the work for a view, and return the groups that this worker's buckets need.
+
+        What was being computed in the old plan is remembered, so that some of it can be kept.
+        """
+        self.pacing.begin(self.stage)
+        try:
+            plan = self.pacing.plan(before, view)
+        except ConfigError as error:
+            name = self.member.config.planner.policy
+            if name is PolicyName.ELASWAVE:
+                raise
+            ranks = ", ".join(map(str, view.ranks()))
+            why = f"cannot continue with ranks {ranks} ({error}); 'elaswave' does as long as the state is whole"
+            raise ConfigError("planner.policy", str(name), why) from error
+        self.open_step.interrupt(view.worker_ids())
+        if self.own_layers_in(plan) != self.own_layers_in(self.plan):
+            self.member.liveness.forget_step_times()
+        self.pacing.present_plan = plan
+        return self._groups(plan)
+
+    def describe_plan(self) -> str:
+        return self.plan.reason
+
+    def _groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
+        """Return the process groups that this worker needs: one for each of its buckets that not all members hold."""
+        own_index = plan.index_of(self.member.client.worker_id)
+        num_members = len(plan.worker_ids)
+        return {
+            bucket_group(number): GroupSpec(tuple(plan.worker_ids[member] for member in bucket.members))
+            for number, bucket in enumerate(plan.buckets)
+            if own_index in bucket.members and len(bucket.members) < num_members
+        }
+
+    def costs_version(self) -> list[int]:
+        return self.pacing.version()
+
+    def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
+        """Give all members the newest measured costs, and return whether the plan must be made again."""
+        return self.pacing.share_newest(self.member, versions)
+
+    def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
+        """Bring the newest complete state into the layout of the new plan, and resume from it. Collective.
+
+        Weights are waited for, while shards usually keep moving in the background. Returns the fields of the recovery
+        event.
+
+        Args:
+            times: gets the duration of each phase of the recovery.
+            is_intact: no member has failed and nothing is corrupted, as far as all members know.
+        """
+        member = self.member
+        with member.phase(Phase.RESTORE, times):
+            self._await_device_state()
+            restored = restore(self, is_intact=is_intact)
+        try:
+            with member.phase(Phase.MIGRATE, times):
+                # usually only started here: it continues in the background
+                restored.migration.progress()
+                if not member.config.elasticity.background_migration:
+                    restored.migration.await_shard()
+                # a step counts as committed only with all its copies, so that further workers may be lost after it
+                digests = None
+                if restored.commits_step:
+                    digests = self._await_layout(restored.shards, restored.migration)
+            with member.phase(Phase.RESUME, times):
+                if not restored.is_intact:
+                    member.world().barrier()
+                resume(self, restored)
+                self.rechecks.after_recovery(restored.digest)
+                if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
+                    self.state.check_arrived(restored.version, digests)
+                self.pacing.plan_clocks(self.plan, member.index)
+        except PeerLost:
+            restored.migration.abandon()
+            raise
+        self._warn_at_risk(restored)
+        return self._recovery_fields(restored)
+
+    def _await_layout(self, shards: LocalShards, migration: Migration) -> tuple[int, ...]:
+        """Wait until all members have their shards and snapshots in a new layout, and return the shards' digests."""
+        migration.await_shard()
+        shards.pool.finish()
+        return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
+
+    def _await_device_state(self) -> None:
+        """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
+        wait = self.member.mesh.await_device
+        self.saver.await_arrival(wait)
+        self.stage.weights.await_arrival(wait)
+        for shards in self.state.kept_shards():
+            shards.optimizer.await_arrival(wait)
+
+    def _warn_at_risk(self, restored: Restored) -> None:
+        """Report ranks whose shard and snapshots are all on one machine, although the job has several machines."""
+        view = self.member.entered_view
+        wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
+        members_at_risk = at_risk(self.plan.domains, restored.shards.pool.holders) if wanted else ()
+        if members_at_risk and members_at_risk != self._at_risk and restored.shards.index == 0:
+            ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
+            text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers for snapshots"
+            self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
+        self._at_risk = members_at_risk
+
+    def _recovery_fields(self, restored: Restored) -> RecoveryFields:
+        """Return this worker's fields of the recovery event; "keeps" lists the ranks whose snapshots it holds."""
+        view = self.member.entered_view
+        index = self.member.index
+        return {
+            "recomputed": restored.salvage.recomputed,
+            "recomputed_share": restored.salvage.recomputed_share,
+            "bytes_moved": restored.migration.weight_bytes + restored.migration.bytes_received,
+            "keeps": sorted(view.members[shard].rank for shard in restored.shards.pool.copies),
+            "stage": self.plan.stage_of().get(index, -1),  # -1 for an idle member
+            "layers": list(ranges_of(self.plan.layers[index])),
+            "micro_batches": len(self.plan.micro_batches[index]),
+        }
+
+    # -- between two steps -------------------------------------------------------------------------------------
+
+    def wait_for_copies(self) -> None:
+        """Wait until all snapshots are complete.
+
+        If the state was resharded after the last step, this also checks its digests, as the next step would have.
+        """
+        if self.migration.is_pending:
+            self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
+        self.shards.pool.finish()
+
+    def holders_of_state(self) -> list[list[str]]:
+        """Return for each shard the ids of the workers that have it: its owner, and those with a snapshot."""
+        return with_owners(self.plan.worker_ids, self.shards.pool.holders)
+
+    def worker_to_relieve(self) -> str | None:
+        """Return the id of the straggler that a standby replaces now, if any."""
+        return self.pacing.worker_to_relieve(self.member)
+
+    def note_relieved(self, rank: int) -> None:
+        """Note that a standby replaces the straggler of this rank."""
+        self.pacing.relieve(rank)
+
+    def rebalance(self) -> str | None:
+        """Redistribute work if a member has become slow or fast.
+
+        If only micro-batches move, the new plan holds at once. If layers move or NCCL needs new connections, this
+        returns the cause of the recovery that must follow; otherwise None.
+        """
+        member = self.member
+        before = self.plan
+        plan = self.pacing.better_plan(member)
+        if plan is None:
+            return None
+        must_connect = member.collective_backend.expects_nccl() and not plan.routes() <= before.routes()
+        if must_connect or (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
+            return FOR_STRAGGLER
+        self.pacing.present_plan = plan
+        self.set_tasks(plan.tasks)
+        self.pacing.plan_clocks(plan, member.index)
+        self.pacing.choose_clocks()
+        return None
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def save(self, timeout_s: float | None = None) -> None:
+        self.saver.save_last(timeout_s)
+
+    def wait_saved(self, timeout_s: float) -> None:
+        self.saver.wait_saved(timeout_s)
+
+    def stop_message(self) -> str:
+        return self.member.checkpoints.stop_message(self.member.step)
+
+    def finish(self) -> None:
+        """Complete all transfers after the last step, write the final checkpoint, and give the script its weights."""
+        self.wait_for_copies()
+        self.migration.finish()
+        self.save()
+        if self.member.checkpoints.are_on:
+            self.member.world().barrier()  # any worker may be the one that completes the checkpoint
+        if self.member.world().rank == 0:
+            self.member.checkpoints.drop_older()
+        self.model_handle.hand_back()
+
+    def dismiss(self) -> None:
+        """Note that the job has ended before this worker could take part, so that it has no weights."""
+        self.model_handle.dismiss()
+
+    def leave(self, member: Member, error: BaseException | None) -> None:
+        """Close the member when the script leaves the job; if its own error ends the training, save the last step."""
+        leave_with_block(member, error)
+        ended = not member.views.is_recovered or member.has_finished or member.has_left
+        if error is not None and not (ended or isinstance(error, ElasWaveError)):
+            self.saver.save_before_failing()
+
+    def close(self) -> None:
+        self.background_thread.shutdown(cancel_futures=True)
+        self.governor.close()
+
+
+def bucket_group(number: int) -> str:
+    return f"bucket {number}"
+
+
+def resume(engine: LayersEngine, restored: Restored) -> None:
+    """Switch to the restored layout and set the remaining tasks, once all members have what they need.
+
+    If the restored step was not yet committed on this worker, its commit is recorded first.
+    """
+    if engine.state.has_layout and restored.version == engine.member.step + 1:
+        record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
+    engine.state.enter(restored.shards, restored.migration, restored.digest, restored.weight_digests, restored.source)
+    engine.member.set_step(restored.version)
+    engine.stage.bind()
+    engine.open_step.resume(restored.salvage.computed_passes, keeps_sums=not restored.salvage.discards_sums)
+    engine.open_step.scales = restored.salvage.scales
+    engine.set_tasks(restored.salvage.tasks)

@@ -1,0 +1,219 @@
+"""Evaluates a config's held-out samples between two steps, on the stages that have the layers.
+
+Samples go through the pipeline in rounds of one global batch, along the paths of the present plan. An evaluation
+changes no state, so after a failure it just begins again.
+
+The sets of all tasks are evaluated, without dropout, and the figures are the same on any number of workers. There is an
+accuracy if the targets are classes that the output's last dimension scores. Activations pass through host memory. If a
+worker is told to leave meanwhile, any evaluation but the last is skipped with a warning.
+"""
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any
+
+import torch
+
+from elaswave.base.device_copies import copy_to_device
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.config import Config
+from elaswave.core.collective_backend import gather_json
+from elaswave.engines.pipeline.build import MicroBatches
+from elaswave.engines.pipeline.data.dataset import Dataset
+from elaswave.engines.pipeline.data.microbatch import SampleIds
+from elaswave.engines.pipeline.engine import LayersEngine
+from elaswave.engines.pipeline.execution.counting import IGNORED
+from elaswave.engines.pipeline.execution.messages import (
+    HEADER_WORDS,
+    allocate_for_header,
+    encode_header,
+    message_tag,
+    pack,
+)
+from elaswave.engines.pipeline.execution.modules import as_argument, as_tuple
+from elaswave.engines.pipeline.planner.plan import Task
+from elaswave.run.event_fields import Error, HeldOut
+from elaswave.run.events import StepPart
+
+
+def is_due(config: Config, step: int) -> bool:
+    """Tell whether to evaluate after a step: at the start, at the end of each task, and at the given interval."""
+    interval = config.data.evaluate_every_steps
+    ends_task = step == config.training.steps or any(switch.step == step + 1 for switch in config.data.switches)
+    return step == 0 or ends_task or (interval > 0 and step % interval == 0)
+
+
+def tick_of(task: Task, leg: int) -> int:
+    """Return when a leg, one worker's run of layers for a micro-batch, is due in the order of an evaluation.
+
+    Each leg waits only for earlier ticks, so nothing can deadlock.
+    """
+    return task.micro_batch + leg
+
+
+@dataclass(frozen=True, slots=True)
+class Sums:
+    """Sums over the targets of some samples; `weight` divides `loss`, and `classified` divides `correct`."""
+
+    loss: float = 0.0
+    weight: float = 0.0
+    correct: float = 0.0
+    classified: float = 0.0
+
+
+NUM_SUMS = len(fields(Sums))
+
+
+def count_correct(output: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the two counts behind an accuracy: targets whose class has the highest score, and all not ignored.
+
+    Both are 0 if the output has no class scores.
+    """
+    scores = output[0] if isinstance(output, tuple) else output
+    if not _are_class_scores(scores, targets):
+        return torch.zeros(()), torch.zeros(())
+    is_correct = scores.argmax(-1).flatten() == copy_to_device(targets, scores.device).flatten()
+    return is_correct.sum(), (targets != IGNORED).sum()
+
+
+def _are_class_scores(scores: Any, targets: Any) -> bool:
+    """Return whether `scores` has a row of several classes for each of the integer `targets`."""
+    if not (isinstance(scores, torch.Tensor) and isinstance(targets, torch.Tensor)) or targets.is_floating_point():
+        return False
+    rows = scores.shape[:-1]
+    return scores.dim() > 1 and scores.shape[-1] > 1 and targets.shape in (rows, (*rows, 1))
+
+
+class Evaluation:
+    """One worker's part in the evaluations of some sets, by name."""
+
+    def __init__(self, engine: LayersEngine, sets: Mapping[str, Dataset]) -> None:
+        self._engine = engine
+        self._member = engine.member
+        self._sets = sets
+        self._evaluated_step = -1
+        # Outputs that were sent and are not yet acknowledged, each after the `tick_of` at which it is received.
+        self._unconfirmed: deque[tuple[int, list[PendingMessage]]] = deque()
+
+    def run_if_due(self) -> bool:
+        """Evaluate the last committed step if that is due and not yet done, and return whether it was. Collective."""
+        member = self._member
+        if not is_due(member.config, member.step):
+            return False
+        if member.step in gather_json(member.world(), self._evaluated_step):  # ask all: a new worker can't know
+            return False
+        results = {name: self._evaluate(dataset) for name, dataset in self._sets.items()}
+        if member.index == 0:
+            for name, sums in results.items():
+                self._report(name, sums)
+        member.world().barrier()  # until the results are written, a failure repeats the evaluation
+        self._evaluated_step = member.step
+        return True
+
+    def _report(self, name: str, sums: Sums | None) -> None:
+        """Emit an event with the loss and accuracy on the held-out set `name`, or a warning if `sums` is None."""
+        member = self._member
+        if sums is None:
+            message = f"{name} was not evaluated after step {member.step}, as a worker had to leave"
+            member.recorder.emit(Error, message=message, is_warning=True)
+            return
+        member.recorder.emit(
+            HeldOut,
+            step=member.step,
+            name=name,
+            loss=sums.loss / sums.weight if sums.weight and math.isfinite(sums.loss) else None,
+            accuracy=sums.correct / sums.classified if sums.classified else None,
+            samples=len(self._sets[name]),
+        )
+
+    def _evaluate(self, dataset: Dataset) -> Sums | None:
+        """Evaluate a data set, and return its sums.
+
+        Returns None if a worker must leave, as its remaining time is needed to hand its state over.
+        """
+        member = self._member
+        training = member.config.training
+        source = MicroBatches(training, dataset)
+        total = torch.zeros(NUM_SUMS, dtype=torch.float64)
+        for first in range(0, len(dataset), training.train_batch_size):
+            if member.step < member.last_step and any(gather_json(member.world(), member.client.is_leaving)):
+                return None
+            samples = range(len(dataset))[first : first + training.train_batch_size]
+            size = training.micro_batch_size
+            batches = [
+                SampleIds(samples[n : n + size], training.seed, samples[n]) for n in range(0, len(samples), size)
+            ]
+            total += self._compute_round(source, batches).sum(0)
+        return Sums(*total.tolist())
+
+    def _compute_round(self, source: MicroBatches, batches: Sequence[SampleIds]) -> torch.Tensor:
+        """Run up to one global batch through the pipeline, and return a row of `Sums` per micro-batch. Collective.
+
+        One member fills each row, so no bit depends on the plan.
+        """
+        member = self._member
+        tasks = self._engine.plan.tasks[: len(batches)]
+        rows = torch.zeros(len(batches), NUM_SUMS, dtype=torch.float64)
+        self._unconfirmed.clear()
+        own_legs = [(task, n) for task in tasks for n, leg in enumerate(task.legs) if leg.member == member.index]
+        for task, number in sorted(own_legs, key=lambda leg: tick_of(*leg)):
+            self._compute_leg(task, number, source, batches[task.micro_batch], rows[task.micro_batch])
+        self._await_receipts(math.inf)
+        member.world().all_reduce(rows)
+        return rows
+
+    @torch.no_grad()
+    def _compute_leg(self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor) -> None:
+        """Evaluate a micro-batch on this worker's run of layers, leg `number` of the task, and send the output on.
+
+        The last leg writes the micro-batch's `Sums` into `row` instead.
+        """
+        member = self._member
+        stage = self._engine.stage
+        leg = task.legs[number]
+        # This counts as work after a commit, so that the watch for hangs doesn't hold it to a step's usual time.
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)
+        x = self._receive(task, number - 1) if number else source.batch(ids)[0]
+        output = stage.evaluate(ids, leg.start, leg.stop, x)
+        if number + 1 < len(task.legs):
+            self._send(task, number, output)
+        else:
+            targets = source.batch(ids)[1]
+            output = output if isinstance(output, Mapping) else as_argument(as_tuple(output))
+            loss, count = stage.loss.sum_and_count(output, targets)
+            loss, correct, classified = member.mesh.read([loss, *count_correct(output, targets)])
+            row.copy_(row.new_tensor([loss.item(), count.weight, correct.item(), classified.item()]))
+        self._engine.poll()
+
+    def _send(self, task: Task, edge: int, output: Any) -> None:
+        """Start to send the output of leg `edge` to the next leg's worker, once earlier outputs were received."""
+        world = self._member.world()
+        peer = task.legs[edge + 1].member
+        tag = message_tag(task.micro_batch, edge, back=False)
+        tensors = self._member.mesh.read([tensor.detach() for tensor in as_tuple(output)])
+        self._await_receipts(tick_of(task, edge))
+        receipt = world.irecv(torch.empty(1), peer, message_tag(task.micro_batch, edge, back=True))
+        sends = [world.isend(encode_header(tensors), peer, tag), world.isend(pack(tensors), peer, tag + 1)]
+        self._unconfirmed.append((tick_of(task, edge + 1), [*sends, receipt]))
+
+    def _await_receipts(self, tick: float) -> None:
+        """Wait until the outputs that were sent for ticks before `tick` (see `tick_of`) have been received.
+
+        Without backward passes, nothing else keeps a fast stage from flooding the next one.
+        """
+        while self._unconfirmed and self._unconfirmed[0][0] < tick:
+            self._member.world().wait(self._unconfirmed.popleft()[1])
+
+    def _receive(self, task: Task, edge: int) -> Any:
+        """Receive and return the output of leg `edge` of a micro-batch, and confirm that to its sender."""
+        world = self._member.world()
+        peer = task.legs[edge].member
+        tag = message_tag(task.micro_batch, edge, back=False)
+        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
+        world.recv(header, peer, tag)
+        payload, tensors, _ = allocate_for_header(header)
+        world.recv(payload, peer, tag + 1)
+        world.send(torch.zeros(1), peer, message_tag(task.micro_batch, edge, back=True))
+        return as_argument(tensors)

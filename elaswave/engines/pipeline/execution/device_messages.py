@@ -1,0 +1,243 @@
+"""Sends activations and their gradients from device to device by NCCL; only headers use the built-in transport.
+
+All share one communicator, on which a member's transfers run one after another. It posts them in the order of
+`planner.timetable.transfer_order`, each as soon as it can, on a stream beside the one that computes.
+
+An aborted transfer looks complete, even to a receiver that knows of no failure yet. So a digest travels with each, and
+the host compares it before anything is computed from the tensors. As over the links, all that a stage has computed
+when a member is lost is right, and can be kept.
+
+A wrong digest counts as an error of NCCL. Until NCCL has formed, for the rest of an interrupted step, and with other
+`elasticity.collectives`, the tensors go through pinned host memory and the built-in transport, with the same bits. The
+report counts a step for NCCL only if that has carried its activations, too. If a straggler's new share needs other
+connections, NCCL forms again. The planner times messages only on the built-in transport, so it overrates their cost
+with NCCL.
+
+This has run only on a simulated accelerator, with a stand-in for NCCL whose sends block until they are received. The
+overlap's gain, and the cost of the digests, have not been measured.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import NoReturn
+
+import torch
+
+from elaswave.base.clock import SYSTEM
+from elaswave.base.device_copies import begin_to_fetch, record_event
+from elaswave.communicator.dynamic import POLL_MAX_S
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.spans import Messages
+from elaswave.engines.pipeline.execution.messages import (
+    HEADER_WORDS,
+    SENT_AT,
+    Received,
+    decode_header,
+    encode_header,
+    message_tag,
+)
+from elaswave.engines.pipeline.planner.timetable import Transfer
+from elaswave.errors import DeadlineExceeded
+from elaswave.state.numerics.digests import Digests, flat
+
+
+@dataclass(slots=True, kw_only=True)
+class Message:
+    """One member's end of a transfer: the sending or the receiving one."""
+
+    peer: int
+    tag: int
+    is_outgoing: bool
+    header: torch.Tensor
+    header_handle: PendingMessage | None = None  # None until this member sends it, or begins to receive it
+    tensors: Received = ()
+    takes_gradient: tuple[bool, ...] = ()
+    computed: torch.Event | None = None  # the tensors to be sent are complete
+    finished: torch.Event | None = None
+    digests: torch.Tensor | None = None  # the sender's, and that of what has arrived; on the host when it is finished
+    is_watched: bool = False
+
+
+class DeviceMessages:
+    """One member's messages in one attempt. Every call may raise PeerLost.
+
+    Args:
+        transfers: the attempt's transfers in their order; may include those between other members.
+        group: the group that carries the headers.
+        shift: does the sends and receives of tensors, in a process group with the same members.
+        interrupt: ends the attempt on all members, when that process group has failed.
+    """
+
+    def __init__(
+        self,
+        transfers: Sequence[Transfer],
+        group: Group,
+        stream: torch.Stream,
+        *,
+        shift: Callable[[Messages, Messages], None],
+        interrupt: Callable[[Exception], NoReturn],
+    ) -> None:
+        self._group = group
+        self._stream = stream
+        self._shift = shift
+        self._interrupt = interrupt
+        self._unposted = deque(
+            _message_of(transfer, group.rank)
+            for transfer in transfers
+            if group.rank in (transfer.sender, transfer.receiver)
+        )
+        self._unsent = {message.tag: message for message in self._unposted if message.is_outgoing}
+        self._posted = deque[Message]()
+        self._arrived: dict[int, Message] = {}
+        self._last_computed: torch.Event | None = None
+
+    def send(self, tensors: Sequence[torch.Tensor], peer: int, tag: int) -> None:
+        """Send tensors that the present stream computes, without waiting; they must not change until `finish`."""
+        message = self._unsent.pop(tag)
+        message.header.copy_(encode_header(tensors))
+        message.header[SENT_AT] = round(1e9 * SYSTEM.wall())
+        message.header_handle = self._group.isend(message.header, peer, tag)
+        message.tensors = tuple(tensor.detach() for tensor in tensors)
+        message.computed = record_event(self._stream.device)
+        self._last_computed = message.computed
+        self.progress()
+
+    def has_arrived(self, tag: int) -> bool:
+        return tag in self._arrived
+
+    def receive(self, tag: int) -> tuple[Received, tuple[bool, ...]]:
+        """Wait for tensors, to be used in the present stream; also returns which of them take a gradient."""
+        self._wait_until(lambda: self.has_arrived(tag))
+        message = self._arrived.pop(tag)
+        for tensor in message.tensors:
+            tensor.record_stream(torch.accelerator.current_stream())
+        return message.tensors, message.takes_gradient
+
+    def finish(self) -> None:
+        """Wait for all transfers, so that none runs beside an operation of another communicator."""
+        self._wait_until(lambda: not (self._unposted or self._posted))
+
+    def progress(self) -> None:
+        """Post what is next, and check what has arrived; doesn't wait."""
+        while self._unposted and self._can_post(self._unposted[0]):
+            message = self._unposted.popleft()
+            with self._stream:
+                (self._post_send if message.is_outgoing else self._post_receive)(message)
+                message.finished = record_event(self._stream.device)
+            self._posted.append(message)
+        while self._posted and _has_happened(self._posted[0].finished):
+            message = self._posted.popleft()
+            if not message.is_outgoing:
+                self._accept(message)
+
+    def _can_post(self, message: Message) -> bool:
+        """Return whether a message's header has been sent or received; begin to receive it if necessary.
+
+        A send waits until its header has left: what is posted must end even if this host blocks on its device.
+        """
+        if message.header_handle is None and not message.is_outgoing:
+            message.header_handle = self._group.irecv(message.header, message.peer, message.tag)
+        return message.header_handle is not None and message.header_handle.done
+
+    def _post_send(self, message: Message) -> None:
+        """Queue a message's tensors and their digest for sending, to start once the device has computed them."""
+        assert message.computed is not None
+        self._stream.wait_event(message.computed)
+        for tensor in message.tensors:
+            tensor.record_stream(self._stream)
+        tensors = [*map(flat, message.tensors)]
+        message.tensors = ()
+        self._launch(_as_bytes(message.peer, [*tensors, self._digest(tensors, message.header)]), [])
+
+    def _post_receive(self, message: Message) -> None:
+        """Allocate the tensors that a header describes, and start to receive them with their digest.
+
+        Each tensor gets memory of its own, as with the built-in transport: kernels may give other bits at another
+        alignment.
+        """
+        device = self._stream.device
+        shapes, message.takes_gradient = decode_header(message.header)
+        message.tensors = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
+        tensors = [*map(flat, message.tensors)]
+        announced = torch.empty(1, dtype=torch.int64, device=device)
+        self._launch([], _as_bytes(message.peer, [*tensors, announced]))
+        message.digests = begin_to_fetch(torch.cat([announced, self._digest(tensors, message.header)]))
+
+    def _launch(self, sends: Messages, receives: Messages) -> None:
+        """Start sends and receives; if the backend fails, interrupt the attempt on all members."""
+        try:
+            self._shift(sends, receives)
+        except RuntimeError as error:
+            self._interrupt(error)
+
+    def _digest(self, tensors: Sequence[torch.Tensor], header: torch.Tensor) -> torch.Tensor:
+        """Return a digest of the tensors and of their time of sending, on the device.
+
+        An aborted receive may leave an earlier message in its buffer, with a matching digest; the time tells them
+        apart.
+        """
+        digests = Digests()
+        digests.add_whole({str(number): tensor for number, tensor in enumerate(tensors)})
+        total = torch.full((1,), int(header[SENT_AT]), dtype=torch.int64, device=self._stream.device)
+        for sums, _ in digests.pending_reads():
+            total += sums.sum()
+        return total
+
+    def _accept(self, message: Message) -> None:
+        """Mark a received message as arrived; interrupt the attempt if its digest is wrong."""
+        assert message.digests is not None
+        announced, found = message.digests.tolist()
+        if announced != found:
+            self._interrupt(RuntimeError("tensors from another stage have arrived with a wrong digest"))
+        self._arrived[message.tag] = message
+
+    def _wait_until(self, done: Callable[[], bool]) -> None:
+        """Keep the transfers going until `done` is true; interrupt the attempt on all members at a timeout."""
+        mesh = self._group.mesh
+
+        def is_done() -> bool:
+            self.progress()
+            if done():
+                return True
+            self._watch_oldest()
+            return False
+
+        # A worker that reports a wait isn't taken for hung, so it reports none while its own device is busy.
+        while not (is_done() or self._last_computed is None or self._last_computed.query()):
+            mesh.poll(POLL_MAX_S)
+        try:
+            mesh.wait(is_done, what=lambda: "a transfer between stages", needs=self._awaited_workers)
+        except DeadlineExceeded as error:  # the built-in transport may still work
+            self._interrupt(error)
+
+    def _watch_oldest(self) -> None:
+        """Have the mesh wake up when the oldest posted transfer is finished."""
+        if self._posted and not (oldest := self._posted[0]).is_watched:
+            assert oldest.finished is not None
+            oldest.is_watched = True
+            self._group.mesh.watch_device(oldest.finished)
+
+    def _awaited_workers(self) -> list[str]:
+        """Return the id of the peer of the oldest unfinished transfer, in a list."""
+        return [self._group.members[(self._posted or self._unposted)[0].peer]]
+
+
+def _message_of(transfer: Transfer, member: int) -> Message:
+    is_outgoing = transfer.sender == member
+    return Message(
+        peer=transfer.receiver if is_outgoing else transfer.sender,
+        tag=message_tag(transfer.micro_batch, transfer.edge, back=transfer.is_gradient),
+        is_outgoing=is_outgoing,
+        header=torch.empty(HEADER_WORDS, dtype=torch.int64),
+    )
+
+
+def _has_happened(event: torch.Event | None) -> bool:
+    return event is not None and event.query()
+
+
+def _as_bytes(peer: int, tensors: Sequence[torch.Tensor]) -> list[tuple[int, torch.Tensor]]:
+    """Pair each tensor's bytes with the peer, as NCCL doesn't know all dtypes."""
+    return [(peer, tensor.view(torch.uint8)) for tensor in tensors]

@@ -1,0 +1,420 @@
+"""Turn a worker's part of the timetable into operations with messages, and execute them."""
+
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from itertools import product, zip_longest
+from typing import Any
+
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import begin_to_fetch, record_event
+from elaswave.base.ranges import Ranges, ranges_of, within
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.engines.pipeline.execution.counting import TargetCount, describe_micro_batch
+from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
+from elaswave.engines.pipeline.execution.messages import (
+    HEADER_WORDS,
+    SENT_AT,
+    Received,
+    Shapes,
+    allocate_for_header,
+    allocate_payload,
+    encode_header,
+    message_tag,
+    pack,
+    shapes_of,
+)
+from elaswave.engines.pipeline.execution.stage import Stage, Tensors
+from elaswave.engines.pipeline.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Task
+from elaswave.engines.pipeline.planner.timetable import Op, OpKind
+from elaswave.errors import NumericsError, PeerLost
+from elaswave.run.events import StepPart
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Operation:
+    """A worker's pass through one of its legs, with the messages that belong to it."""
+
+    kind: OpKind
+    micro_batch: int
+    leg: int
+    start: int
+    stop: int
+    missing: Ranges  # layers of the model whose gradient is needed
+    previous_member: int | None  # the members that compute the legs before and after this one
+    next_member: int | None
+    weights_follow: bool  # the next operation computes the gradients of this leg's weights
+
+    @property
+    def sends_gradient(self) -> bool:
+        """Whether the previous stage needs this pass's input gradient, as some earlier layer still lacks its own."""
+        return self.previous_member is not None and self.missing[0][0] < self.start
+
+    def tag(self, edge: int, *, back: bool) -> int:
+        """Return the tag of this micro-batch's message between legs `edge` and `edge` + 1; `back`: of its gradient."""
+        return message_tag(self.micro_batch, edge, back=back)
+
+
+def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
+    """Turn a worker's part of the timetable into operations that name the members they exchange messages with."""
+    by_id = {task.micro_batch: task for task in tasks}
+    result = list[Operation]()
+    for op, next_op in zip_longest(order, order[1:]):
+        task = by_id[op.micro_batch]
+        members = [None, *(leg.member for leg in task.legs), None]  # padded, so leg n is at n + 1
+        others = {"previous_member": members[op.leg], "next_member": members[op.leg + 2]}
+        # "I" is a backward pass for the inputs' gradients, and "W" one for the weights'.
+        weights_follow = op.kind == "I" and next_op == replace(op, kind="W")
+        result.append(Operation(**asdict(op), **others, missing=task.missing, weights_follow=weights_follow))
+    return tuple(result)
+
+
+Passes = set[tuple[int, int, int]]
+"""Computed passes: each as its kind, the micro-batch and the layer."""
+
+
+def passes_to_json(passes: Passes) -> list[dict[str, list[tuple[int, int]]]]:
+    """Encode passes as JSON: for each kind of pass, the ranges of layers by micro-batch."""
+    by_kind: list[dict[int, set[int]]] = [{} for _ in range(PASSES)]
+    for kind, micro_batch, layer in passes:
+        by_kind[kind].setdefault(micro_batch, set()).add(layer)
+    return [{str(m): list(ranges_of(layers)) for m, layers in rows.items()} for rows in by_kind]
+
+
+def passes_from_json(value: Any) -> Passes:
+    return {
+        (kind, int(micro_batch), layer)
+        for kind, rows in enumerate(value)
+        for micro_batch, spans in rows.items()
+        for start, stop in spans
+        for layer in range(start, stop)
+    }
+
+
+def all_passes(micro_batches: Iterable[int], num_layers: int) -> Passes:
+    return set(product(range(PASSES), micro_batches, range(num_layers)))
+
+
+def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> Passes:
+    """Return the forward and backward passes that some tasks need, by layer; with `members`, only theirs."""
+    passes = Passes()
+    for task in tasks:
+        for leg in task.legs:
+            if members is None or leg.member in members:
+                lowest = max(leg.start, task.missing[0][0])  # gradients of inputs are needed down to here
+                missing = within(task.missing, leg.start, leg.stop)
+                # The kinds are forward, backward for the inputs, and backward for the weights.
+                for kind, layers in enumerate((range(leg.start, leg.stop), range(lowest, leg.stop), missing)):
+                    passes.update((kind, task.micro_batch, layer) for layer in layers)
+    return passes
+
+
+def repeated_costs(tasks: Sequence[Task], computed_passes: Passes, costs: Sequence[float]) -> Mapping[int, float]:
+    """Return, by micro-batch, the cost of those passes of `tasks` that have been computed before."""
+    by_micro_batch: dict[int, float] = {}
+    for _, micro_batch, layer in sorted(passes_of(tasks) & computed_passes):
+        by_micro_batch[micro_batch] = by_micro_batch.get(micro_batch, 0.0) + costs[layer]
+    return by_micro_batch
+
+
+LegKey = tuple[int, int]  # micro-batch, and the first layer of a leg
+
+
+MarkPart = Callable[..., AbstractContextManager[None]]
+"""Marks a part of a step; see `core.member.Member.part`."""
+
+
+class Executor:
+    """Runs one worker's operations in one attempt; `poll` raises PeerLost when a member has failed.
+
+    Tensors travel between devices by `device_messages`; without these, over the built-in transport of the `group`.
+    """
+
+    def __init__(
+        self,
+        stage: Stage,
+        group: Group,
+        step: int,
+        mark_part: MarkPart,
+        poll: Callable[[], None],
+        computed_passes: Passes | None = None,
+        device_messages: DeviceMessages | None = None,
+    ) -> None:
+        """Prepare to run the operations of one attempt at `step`.
+
+        Args:
+            mark_part: gives the context in which each pass runs, as `Member.part` does.
+            poll: called between operations, to keep background transfers going and detect failures.
+            computed_passes: a set to which finished passes are added, so that a recovery knows of them.
+        """
+        self._stage = stage
+        self._group = group
+        self._step = step
+        self._mark_part = mark_part
+        self._poll = poll
+        self._computed_passes = Passes() if computed_passes is None else computed_passes
+        self._device_messages = device_messages
+        self._is_interrupted = False
+        # Sends that wait for a copy from the device, each after the event that ends its copy.
+        self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
+        self._sends: list[PendingMessage] = []
+        self._gradient_shapes: dict[LegKey, Shapes] = {}  # shapes of the gradients that the next stage will send
+        self._expected_gradients: dict[LegKey, tuple[PendingMessage, Received]] = {}
+        self._losses: dict[int, tuple[float | torch.Tensor, TargetCount]] = {}
+        self._losses_arrived: torch.Event | None = None  # all losses have reached the host
+        stage.loss.has_single_samples = stage.sums_squares(step)
+        self._work_by_micro_batch: dict[int, float] = {}
+        self._postponed: deque[Operation] = deque()  # passes whose weight gradients are still to be computed
+
+    def run(self, operations: Sequence[Operation]) -> None:
+        """Execute the operations, and send all their results.
+
+        If a member fails, the sums and records contain what was completed.
+        """
+        # F: forward; I: backward for the inputs' gradients; W: backward for the weights' gradients.
+        actions = {"F": self._forward, "I": self._backward_input, "W": self._backward_weight}
+        done = 0
+        try:
+            for operation in operations:
+                actions[operation.kind](operation)
+                done += 1
+            self._finish_sending()
+            if self._losses_arrived is not None:  # the device is still computing the last backward pass
+                self._group.mesh.await_device(self._losses_arrived)
+                self._stage.read_arriving_losses(self._step)
+        except PeerLost:
+            self._finish_local_work(operations[done : done + 2])
+            raise
+
+    def _finish_local_work(self, operations: Sequence[Operation]) -> None:
+        """Complete the work that needs no other member after one has failed, as its gradients will be kept.
+
+        `operations` are the interrupted operation and the one after it.
+        """
+        self._is_interrupted = True
+        # A micro-batch whose whole forward pass has run on this worker can go backward without the others.
+        match operations:
+            case (
+                Operation(kind="F", previous_member=None, next_member=None) as forward,
+                Operation(kind="I") as backward,
+            ) if forward.micro_batch == backward.micro_batch:
+                if forward.micro_batch in self._losses:
+                    self._backward_input(backward)
+        while self._postponed:
+            self._compute_postponed()
+
+    # -- computing ---------------------------------------------------------------------------------------------
+
+    def _forward(self, op: Operation) -> None:
+        """Receive a micro-batch's activations, compute this leg's layers, and send the output on or keep the loss."""
+        stage = self._stage
+        received: Received = ()
+        takes_gradient: tuple[bool, ...] = ()
+        if op.previous_member is not None:
+            received, takes_gradient = self._receive_activation(op, op.previous_member)
+        began = stage.meter.now()
+        with self._mark_part(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
+            outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, takes_gradient, op.missing)
+        self._note_time(FORWARD, op, began)
+        if op.next_member is None:
+            if stage.device == CPU:
+                loss = outputs[0].item()
+                stage.check_loss(loss, self._step, op.micro_batch)
+                self._losses[op.micro_batch] = stage.loss.to_nominal(loss), stage.loss.count
+            else:
+                on_device = stage.loss.to_nominal(outputs[0].detach().double())
+                self._losses[op.micro_batch] = begin_to_fetch(on_device), stage.loss.count
+                self._losses_arrived = record_event(stage.device)
+        self._note_computed(FORWARD, op, range(op.start, op.stop))
+        self._between_operations()
+        if op.next_member is not None:
+            self._send_activation(op, op.next_member, outputs)
+
+    def _backward_input(self, op: Operation) -> None:
+        """Compute the gradients of a leg's inputs, and send them back; those of its weights are queued for later."""
+        gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
+        began = self._stage.meter.now()
+        with self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
+            at_once = op.weights_follow and not op.sends_gradient  # nobody waits, so nothing is postponed
+            input_gradients = self._stage.backward_input(
+                self._step, op.micro_batch, op.start, op.stop, gradients, at_once=at_once
+            )
+        self._note_time(INPUT, op, began)
+        if within(op.missing, op.start, op.stop):
+            self._postponed.append(op)
+        else:
+            self._stage.end_pass(op.micro_batch, op.start)
+        self._note_computed(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
+        self._between_operations()
+        if op.previous_member is not None and op.sends_gradient:
+            self._send_gradient(op, op.previous_member, input_gradients)
+
+    def _backward_weight(self, op: Operation) -> None:
+        """Compute the queued weight gradients up to those of `op`, unless that was done while waiting for a message."""
+        while any(
+            (postponed.micro_batch, postponed.start) == (op.micro_batch, op.start) for postponed in self._postponed
+        ):
+            self._compute_postponed()
+
+    def _compute_postponed(self) -> None:
+        """Compute the weight gradients of the oldest postponed operation, and record its loss if it ends the model."""
+        op = self._postponed.popleft()
+        began = self._stage.meter.now()
+        with (
+            self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1),
+            self._naming_samples(op),
+        ):
+            self._stage.backward_weight(op.micro_batch, op.start, op.stop)
+        self._note_time(WEIGHTS, op, began)
+        num_layers = self._stage.layers.num_layers
+        if op.stop == num_layers and op.missing[-1][1] == num_layers:  # a loss counts with the last layer's gradient
+            loss, count = self._losses.pop(op.micro_batch)
+            gradients = self._stage.gradients
+            if isinstance(loss, torch.Tensor):
+                gradients.arriving_losses[op.micro_batch] = loss, count
+            else:
+                gradients.losses[op.micro_batch] = loss
+                gradients.counts[op.micro_batch] = count
+        self._note_computed(WEIGHTS, op, within(op.missing, op.start, op.stop))
+        self._between_operations()
+
+    @contextmanager
+    def _naming_samples(self, op: Operation) -> Generator[None]:
+        """Add the samples of the micro-batch to errors about a gradient that are raised in this context."""
+        try:
+            yield
+        except NumericsError as error:
+            samples = describe_micro_batch(self._stage.samples(self._step, op.micro_batch))
+            raise NumericsError(f"{error}. {samples}") from error
+
+    def _note_time(self, kind: int, op: Operation, began: float) -> None:
+        """Record how long an operation took since `began`; `kind` is FORWARD, INPUT or WEIGHTS."""
+        self._stage.meter.note_pass(kind, op.start, op.stop, began, self._work(op.micro_batch))
+
+    def _work(self, micro_batch: int) -> float:
+        """Return a micro-batch's amount of work, such as its number of samples, to normalise its times; cached."""
+        if micro_batch not in self._work_by_micro_batch:
+            self._work_by_micro_batch[micro_batch] = self._stage.work(self._step, micro_batch)
+        return self._work_by_micro_batch[micro_batch]
+
+    def _note_computed(self, kind: int, op: Operation, layers: Iterable[int]) -> None:
+        """Record a finished pass through these layers, so that a recovery can tell how much work it repeats."""
+        self._computed_passes.update((kind, op.micro_batch, layer) for layer in layers)
+
+    def _between_operations(self) -> None:
+        """Make progress on messages, and detect failed members."""
+        self._send_arrived(wait=False)
+        self._sends = [handle for handle in self._sends if not handle.done]
+        if self._is_interrupted:
+            return
+        self._poll()
+        if self._device_messages is not None:
+            self._device_messages.progress()
+
+    # -- messages ----------------------------------------------------------------------------------------------
+
+    def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
+        """Wait for a leg's inputs from the previous stage; return them, and which of them take a gradient."""
+        tag = op.tag(op.leg - 1, back=False)
+        if self._device_messages is not None:
+            return self._receive_on_device(self._device_messages, tag)
+        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
+        was_idle = self._wait(self._group.irecv(header, peer, tag))
+        payload, views, takes_gradient = allocate_for_header(header, pinned=self._stage.host_copies is not None)
+        self._wait(self._group.irecv(payload, peer, tag + 1))  # a payload has the tag after its header's
+        if was_idle:
+            self._stage.meter.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
+        return views, takes_gradient
+
+    def _receive_gradient(self, op: Operation, peer: int) -> Received:
+        """Wait for the gradients of this operation's outputs from the next stage, and return them."""
+        tag = op.tag(op.leg, back=True)
+        if self._device_messages is not None:
+            return self._receive_on_device(self._device_messages, tag)[0]
+        handle, views = self._expected_gradients.pop((op.micro_batch, op.start), None) or self._expect(op, peer)
+        self._wait(handle)
+        return views
+
+    def _expect(self, op: Operation, peer: int) -> tuple[PendingMessage, Received]:
+        """Begin to receive the gradients of a leg's outputs."""
+        payload, views = allocate_payload(
+            self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
+        )
+        return self._group.irecv(payload, peer, op.tag(op.leg, back=True)), views
+
+    def _receive_on_device(self, messages: DeviceMessages, tag: int) -> tuple[Received, tuple[bool, ...]]:
+        """Wait for tensors from another device, computing postponed weight gradients until they have arrived."""
+        self._between_operations()
+        while self._postponed and not messages.has_arrived(tag):
+            self._compute_postponed()
+        return messages.receive(tag)
+
+    def _send_activation(self, op: Operation, peer: int, outputs: Tensors) -> None:
+        """Start to send a leg's outputs to the next stage, and note the shapes of the gradients that will return."""
+        tag = op.tag(op.leg, back=False)
+        if self._device_messages is not None:
+            self._device_messages.send(outputs, peer, tag)
+            return
+        self._send_tensors(outputs, peer, tag + 1, encode_header(outputs))
+        key = op.micro_batch, op.start
+        with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
+        tied = self._stage.tied_gradient_shapes(*key)
+        self._gradient_shapes[key] = [*shapes_of(with_gradient), *tied]
+        if tied:  # post the receive now: these gradients may be too large for the transport to buffer
+            self._expected_gradients[key] = self._expect(op, peer)
+
+    def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
+        """Start to send the gradients of this operation's inputs to the previous stage."""
+        send = self._send_tensors if self._device_messages is None else self._device_messages.send
+        send(gradients, peer, op.tag(op.leg - 1, back=True))
+
+    def _finish_sending(self) -> None:
+        if self._device_messages is not None:
+            self._device_messages.finish()
+            return
+        self._send_arrived(wait=True)
+        self._group.wait(self._sends)
+
+    def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
+        """Send tensors once the host has them; the header, if any, has the previous tag."""
+        if self._stage.host_copies is None:
+            self._send_with_header(header, pack(tensors), peer, tag)
+            return
+        payload, views = allocate_payload(shapes_of(tensors), pinned=True)
+        arrived = self._stage.host_copies.begin(zip(views, (tensor.detach() for tensor in tensors), strict=True))
+        self._awaiting_host.append((arrived, partial(self._send_with_header, header, payload, peer, tag)))
+
+    def _send_with_header(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
+        """Start to send a payload, after its header if it has one; the header gets the time, and the tag before."""
+        if header is not None:
+            header[SENT_AT] = self._stage.meter.wall_ns()
+            self._send(header, peer, tag - 1)
+        self._send(payload, peer, tag)
+
+    def _send_arrived(self, *, wait: bool) -> None:
+        """Send the tensors whose copy from the device to the host is complete; with `wait`, wait for all copies."""
+        while self._awaiting_host and (wait or self._awaiting_host[0][0].query()):
+            arrived, send = self._awaiting_host.popleft()
+            self._group.mesh.await_device(arrived)
+            send()
+
+    def _send(self, tensor: torch.Tensor, peer: int, tag: int) -> None:
+        self._sends.append(self._group.isend(tensor, peer, tag))
+
+    def _wait(self, handle: PendingMessage) -> bool:
+        """Wait for a message, computing postponed weight gradients meanwhile.
+
+        Returns whether the worker was idle from the start, as only then the wait shows how long a message takes.
+        """
+        self._poll()
+        was_idle = not (handle.done or self._postponed)
+        while self._postponed and not handle.done:
+            self._compute_postponed()
+        self._send_arrived(wait=True)
+        self._group.wait(handle)
+        return was_idle

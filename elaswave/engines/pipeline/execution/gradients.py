@@ -1,0 +1,197 @@
+"""The sums of a worker's gradients: flat buffers, one for each bucket.
+
+After a fault they are kept. Sums of layers that other workers compute from now on are set aside, and added to theirs
+when the step is reduced.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+
+from elaswave.base.device_copies import PendingRead
+from elaswave.base.ranges import Range, ranges_of
+from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets, BucketSpan
+from elaswave.errors import NumericsError
+from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader
+
+
+def dense(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient if gradient.layout is torch.strided else gradient.to_dense()
+
+
+@dataclass(frozen=True, slots=True)
+class SumTarget:
+    index: int
+    name: str
+    span: BucketSpan
+
+
+class StageGradients:
+    """Gradient sums per bucket."""
+
+    def __init__(self, buckets: Buckets, make: Callable[[int], Accumulator]) -> None:
+        self._make_accumulator = make
+        self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
+        self.counts: dict[int, TargetCount] = {}
+        self.arriving_losses: dict[int, tuple[torch.Tensor, TargetCount]] = {}  # still on their way from a device
+        self.summed_layers: dict[int, set[int]] = {}  # by micro-batch, the layers whose gradients are summed
+        self.set_aside: dict[int, torch.Tensor] = {}  # sums of the units of weights that have moved to other workers
+        self.exponents: Mapping[int, int] = {}  # each parameter's fixed-point exponent in this step; default 0
+        self.largest_magnitudes: dict[int, float] = {}  # each parameter's largest gradient, once read from the device
+        self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
+        self.expert_loads: dict[int, torch.Tensor] = {}  # tokens per expert, by index of the router's bias
+        self.magnitudes = MagnitudeReader(self._note_magnitude)
+        self.buckets = buckets
+        self.dtype = make(0).buffer.dtype
+        self.sums: dict[BucketKey, Accumulator] = {key: make(buckets.size(key)) for key in buckets.keys}
+
+    def hold(self, buckets: Buckets) -> None:
+        """Switch to the buckets of a new plan, reusing memory where possible.
+
+        Sums of buckets that this worker loses are set aside, to be sent to their new owners.
+        """
+        unused = [
+            accumulator
+            for key, accumulator in self.sums.items()
+            if not self._keep_or_set_aside(key, accumulator, buckets)
+        ]
+        old = self.sums
+        self.buckets = buckets
+        self.sums = {}
+        for key in buckets.keys:
+            size = buckets.size(key)
+            self.sums[key] = old.get(key) or self._resized(unused, size) or self._make_accumulator(size)
+
+    def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
+        """Return whether the memory of a bucket's gradient sums is still needed with the new `buckets`.
+
+        If this worker loses the bucket, the sums that it has computed in it go to `set_aside`, for their new owners.
+        """
+        if key in buckets.keys:
+            return True
+        computed = set().union(*self.summed_layers.values())
+        users = self.buckets.table.users
+        touched = [unit for unit in key if not computed.isdisjoint(users[unit])]
+        for unit in touched:
+            span = self.buckets.of_unit(unit)
+            part = accumulator.buffer[span.start : span.stop]
+            self.set_aside[unit] = self.set_aside[unit] + part if unit in self.set_aside else part
+        return bool(touched)
+
+    def _resized(self, unused: list[Accumulator], num_elements: int) -> Accumulator | None:
+        """Take an accumulator out of `unused` that can be resized to this size, and return it; None if none can."""
+        for accumulator in unused:
+            if accumulator.resize(num_elements):
+                unused.remove(accumulator)
+                return accumulator
+        return None
+
+    def begin(self) -> None:
+        """Discard all sums and records, for a new step or for one of which nothing is kept."""
+        for accumulator in self.sums.values():
+            accumulator.zero()
+        self.forget_records()
+
+    def forget_records(self) -> None:
+        """Discard the records after a commit; `begin` clears the sums."""
+        self.losses = {}
+        self.counts = {}
+        self.summed_layers = {}
+        self.set_aside = {}
+        self.largest_magnitudes = {}
+        self.renormalized_rows = {}
+        self.expert_loads = {}
+        self.magnitudes.clear()
+        self.arriving_losses = {}
+
+    def _note_magnitude(self, origin: tuple[SumTarget, int], magnitude: float) -> None:
+        """Record the magnitude of a parameter's gradient in a micro-batch; NumericsError if it isn't finite."""
+        target, micro_batch = origin
+        if not math.isfinite(magnitude):
+            raise NumericsError(f"{target.name}: {NumericsError.of_gradient(magnitude, micro_batch)}")
+        self.largest_magnitudes[target.index] = max(magnitude, self.largest_magnitudes.get(target.index, 0.0))
+
+    def pending_reads(self) -> list[PendingRead]:
+        """Return the reads of magnitudes, renormalised rows and expert loads that are still on a device.
+
+        Reading may raise NumericsError.
+        """
+        reads = [
+            (tensor, partial(by_index.__setitem__, index))
+            for by_index in (self.renormalized_rows, self.expert_loads)
+            for index, tensor in by_index.items()
+        ]
+        return [*self.magnitudes.pending_reads(), *reads]
+
+    def note_renormalized(self, index: int, rows: torch.Tensor) -> None:
+        """Mark the `rows` (a bool mask) that `max_norm` has renormalised in the embedding `index`, for the vote."""
+        before = self.renormalized_rows.get(index)  # on the host, if a vote has read it before a member was lost
+        self.renormalized_rows[index] = rows if before is None else before.to(rows.device, non_blocking=True) | rows
+
+    def record(self, micro_batch: int, layers: Iterable[int]) -> None:
+        """Record that a micro-batch's gradients of these layers are in the sums, so that they count exactly once."""
+        self.summed_layers.setdefault(micro_batch, set()).update(layers)
+
+    def spans(self) -> Mapping[int, tuple[Range, ...]]:
+        """Return, by micro-batch, the ranges of layers whose gradients are in the sums."""
+        return {micro_batch: ranges_of(layers) for micro_batch, layers in self.summed_layers.items()}
+
+
+class SummingSink:
+    """Adds the gradients of a micro-batch to the sums, one by one, so that their grouping doesn't matter."""
+
+    def __init__(self, gradients: StageGradients, targets: Mapping[torch.Tensor, SumTarget], micro_batch: int) -> None:
+        self._gradients = gradients
+        self._targets = targets
+        self._micro_batch = micro_batch
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Add a parameter's gradient to its sum, and track its magnitude; ignore parameters that need no sum."""
+        target = self._targets.get(parameter)
+        if target is None:
+            return
+        span = target.span
+        exponent = self._gradients.exponents.get(target.index, 0)
+        magnitudes = self._gradients.sums[span.bucket].add(dense(gradient).reshape(-1), span.start, exponent)
+        self._gradients.magnitudes.add([(target, self._micro_batch)], magnitudes)
+
+    def add_load(self, bias: torch.Tensor, load: torch.Tensor) -> None:
+        """Add a micro-batch's tokens per expert (`load`) to the step's counts for the router with this `bias`.
+
+        It is done together with the layer's gradients, so that the tokens also count exactly once.
+        """
+        if (target := self._targets.get(bias)) is not None:
+            loads = self._gradients.expert_loads
+            before = loads.get(target.index)  # on the host, if a vote has read it before a failure
+            loads[target.index] = load if before is None else before.to(load.device, non_blocking=True) + load
+
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Add a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
+        if parameter in self._targets:
+            self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
+
+
+class SquaringSink:
+    """Collects the gradients of one micro-batch, and adds their squares to the sums in `close`."""
+
+    def __init__(self, sums: SummingSink, scale: float) -> None:
+        self._sums = sums
+        self._scale = scale
+        self._gradients: dict[torch.Tensor, torch.Tensor] = {}
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        before = self._gradients.get(parameter)
+        wide = dense(gradient).float()
+        self._gradients[parameter] = wide if before is None else before + wide
+
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Collect a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
+        self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
+
+    def close(self) -> None:
+        for parameter, gradient in self._gradients.items():
+            self._sums.add(parameter, (gradient * self._scale).square())

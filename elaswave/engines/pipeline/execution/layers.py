@@ -1,0 +1,367 @@
+"""A model as a list of layers, computed one after another. Any worker can build any layer, with the same bits."""
+
+import contextlib
+import hashlib
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from elaswave.core.profile import Profile
+from elaswave.engines.pipeline.execution.counting import LossSum
+from elaswave.engines.pipeline.execution.embeddings import limits_of
+from elaswave.engines.pipeline.execution.experts import biases_of
+from elaswave.engines.pipeline.execution.module_copies import (
+    ListedLayer,
+    ListedModules,
+    SkipInit,
+    check_layer,
+    copy_of,
+    model_error,
+    with_same_hooks,
+)
+from elaswave.engines.pipeline.execution.parameter_table import ParameterUse, Table, tabulate
+from elaswave.engines.pipeline.models.shape import SMALL_SHARE
+from elaswave.engines.pipeline.models.transformer import LayerSpec
+from elaswave.errors import ConfigError
+
+
+class Layers:
+    """The layers of a model.
+
+    Attributes:
+        norm_limits: the `max_norm` of embeddings, by index of the parameter.
+        bias_rates: the step size of routers' biases, by index of the parameter.
+
+    Args:
+        model: an object with `layers()`, which lists modules or LayerSpecs, and `loss_sum(output, targets)`; or the
+            list itself, or an `nn.Sequential`, together with `loss`. A parameter or module that occurs in several
+            listed modules is one weight with several uses.
+        loss: used instead of the model's `loss_sum`; a loss of torch, or a function that returns the sum.
+    """
+
+    def __init__(self, model: object, *, seed: int, loss: LossSum | None = None) -> None:
+        """Check the model's layers, and list their parameters in `table`, if possible without allocating weights."""
+        self._model = model
+        self.seed = seed
+        self._entries = _entries_of(model)
+        self.loss_sum = loss or _loss_of(model)
+        self.num_layers = len(self._entries)
+        self.names = tuple(entry.name or str(number) for number, entry in enumerate(self._entries))
+        if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
+            raise model_error(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
+        listed = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ListedLayer)}
+        self.listed = ListedModules(listed, self.names)
+        skeletons = [self.skeleton(number) for number in range(self.num_layers)]
+        self._matrix_elements = tuple(
+            sum(map(_elements_multiplied, self.listed.originals.get(number, [skeleton])))
+            for number, skeleton in enumerate(skeletons)
+        )
+        uses = [self._parameter_uses(number, skeleton) for number, skeleton in enumerate(skeletons)]
+        self._measured_costs: tuple[float, ...] | None = None
+        self._needing_init: set[int] = set()  # layers that can't be built under `SkipInit`
+        _check_owned(model, skeletons)
+        try:
+            self.table: Table = tabulate(uses, self.names)
+            self.norm_limits = limits_of(skeletons, self.names, self.table)
+        except ValueError as error:
+            raise model_error(model, str(error)) from error
+        self.bias_rates = {
+            index: rates[parameter]
+            for number, skeleton in enumerate(skeletons)
+            if (rates := biases_of(skeleton))
+            for parameter, (_, index) in zip(skeleton.parameters(), self.table.of_layer(number), strict=True)
+            if parameter in rates
+        }
+
+    def build(self, number: int) -> nn.Module:
+        """Build layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
+        module = self._build_untied(number)
+        parameters = dict(module.named_parameters())
+        for name, index in self.table.of_layer(number):
+            if index in self.listed.loaded_weights:
+                parameters[name].data.copy_(self.listed.loaded_weights[index])
+        for first, pairs in self._defined_elsewhere(number).items():
+            source = dict(self._build_untied(first).named_parameters())
+            for name, first_name in pairs:
+                parameters[name].data.copy_(source[first_name].data)
+        return module
+
+    def unlisted_parameters(self) -> list[int]:
+        """Return the indices of the parameters whose first use is in a LayerSpec, not in a module of the script."""
+        return [
+            i for i, parameter in enumerate(self.table.parameters) if parameter.uses[0][0] not in self.listed.modules
+        ]
+
+    def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
+        """Set the initial values of parameters, and of buffers of listed modules, from a state dict."""
+        buffers = self.listed.persistent_buffers()
+        parameters = self.table.parameters
+        shapes = self.table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
+        if strict and (different := sorted(shapes.keys() ^ state.keys())):
+            problem = "the state lacks" if different[0] in shapes else "the model has no"
+            raise model_error(self._model, f"load_state_dict: {problem} {different[0]}")
+        for name in shapes.keys() & state.keys():
+            if tuple(state[name].shape) != shapes[name]:
+                why = f"load_state_dict: {name} is {tuple(state[name].shape)}, in the model it is {shapes[name]}"
+                raise model_error(self._model, why)
+        for name in buffers.keys() & state.keys():
+            buffers[name].detach().copy_(state[name])
+        for parameter in parameters:
+            number, inside = parameter.uses[0]
+            values = state.get(parameter.name)
+            if values is not None and number in self.listed.modules:
+                self.listed.initial_values(self.listed.modules[number].get_parameter(inside)).copy_(values)
+        unlisted = self.unlisted_parameters()
+        if any(parameters[index].name in state for index in unlisted):
+            self.listed.loaded_weights = {index: self._values_to_load(index, state) for index in unlisted}
+
+    def build_uninitialised(self, number: int) -> nn.Module:
+        """Build layer `number` in training mode, with arbitrary parameter values, which must be overwritten."""
+        entry = self._entries[number]
+        if isinstance(entry, LayerSpec) and number not in self._needing_init:
+            # real errors are raised again when the layer is built with its values
+            with contextlib.suppress(Exception), _seeded(self.seed, number):
+                with SkipInit() as skip_init:
+                    module = self._call_build(number, entry)
+                if skip_init.is_safe:
+                    return self._checked(number, module)
+            self._needing_init.add(number)
+        return self.build(number)
+
+    def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
+        """Build layer `number` to compute with; its weights must be filled afterwards.
+
+        In float32, a listed layer has the script's own parameters, but for shared ones that an earlier layer defines.
+        """
+        entry = self._entries[number]
+        if isinstance(entry, LayerSpec):
+            return self.build_uninitialised(number).to(dtype)
+        if self.listed.has_changed_buffers(number):
+            why = f"the script changed buffers of layer {self.names[number]} while the job trains"
+            raise model_error(self._model, f"{why}; they must stay constant")
+        self.listed.keep_initial()
+        first = {self.table.parameters[index].uses[0] for _, index in self.table.of_layer(number)}
+        shared = {
+            id(parameter)
+            for name, parameter in entry.module.named_parameters()
+            if (number, name) in first and dtype is parameter.dtype
+        }
+        copied = self._copy_listed(
+            number,
+            lambda parameter: (
+                parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
+            ),
+        )
+        return self._checked(number, copied).to(dtype)
+
+    def initial_values(self, unit: int) -> torch.Tensor:
+        """Return the initial values of a unit as a flat float32 tensor.
+
+        This builds the layer that defines the unit, unless the script has listed that layer or loaded its weights.
+        """
+        parameters = self.table.of_unit(unit)
+        if not parameters:
+            return torch.empty(0, dtype=torch.float32)
+        number = parameters[0].uses[0][0]  # a use is (layer, name in it), and the first one defines the weight
+        if (given := self.listed.modules.get(number)) is not None:
+            values = {name: self.listed.initial_values(parameter) for name, parameter in given.named_parameters()}
+        elif loaded := self.listed.loaded_weights:
+            values = {name: loaded[index] for name, index in self.table.of_layer(number) if index in loaded}
+        else:
+            values = {name: parameter.detach() for name, parameter in self._build_untied(number).named_parameters()}
+        return torch.cat([values[parameter.uses[0][1]].reshape(-1) for parameter in parameters])
+
+    def set_costs(self, costs: Sequence[float]) -> None:
+        """Use these costs of the layers' forwards from now on, such as measured ones; the same on every worker."""
+        if len(costs) != self.num_layers:
+            raise ValueError(f"{len(costs)} costs for {self.num_layers} layers")
+        self._measured_costs = tuple(costs)
+
+    def profile(self) -> Profile:
+        """Return the costs of the layers and the sizes of their units, for the planner.
+
+        Unless it is measured or given, a layer's cost is the number of elements in matrices that it multiplies with,
+        plus a small share.
+        """
+        small = SMALL_SHARE * max(self._matrix_elements) or 1.0  # costs must be positive even without any matrix
+        given = [entry.cost if isinstance(entry, LayerSpec) else None for entry in self._entries]
+        costs = self._measured_costs or tuple(
+            elements + small if cost is None else float(cost)
+            for elements, cost in zip(self._matrix_elements, given, strict=True)
+        )
+        return Profile(costs=costs, unit_elements=self.table.unit_sizes(), users=self.table.users)
+
+    def _values_to_load(self, index: int, state: Mapping[str, torch.Tensor]) -> torch.Tensor:
+        """Return the values of parameter `index` from a state dict, or its initial values if the dict lacks it."""
+        parameter = self.table.parameters[index]
+        if (values := state.get(parameter.name)) is not None:
+            return values.detach().float().clone()
+        start = self.table.unit_bounds[parameter.unit][0]
+        unit_values = self.initial_values(parameter.unit)
+        return unit_values[parameter.start - start : parameter.stop - start].view(parameter.shape)
+
+    def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
+        """Return the shared weights of a layer that an earlier layer defines.
+
+        The result maps that earlier layer to pairs of (name in this layer, name in that one).
+        """
+        by_layer: dict[int, list[tuple[str, str]]] = {}
+        for name, index in self.table.of_layer(number):
+            first, first_name = self.table.parameters[index].uses[0]
+            if first != number:
+                by_layer.setdefault(first, []).append((name, first_name))
+        return by_layer
+
+    def _build_untied(self, number: int) -> nn.Module:
+        """Build layer `number` with its initial values, as if it shared no weights."""
+        return self._checked(number, self._build_unchecked(number))
+
+    def _checked(self, number: int, module: nn.Module) -> nn.Module:
+        """Return a new layer in training mode; raise ConfigError if its parameters differ from the table's."""
+        shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
+        expected = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
+        if shapes != expected:
+            raise model_error(self._model, f"layer {self.names[number]} was built with other parameters than before")
+        return module.train()
+
+    def _build_unchecked(self, number: int) -> nn.Module:
+        """Build layer `number` from its LayerSpec, or copy its module, without comparing it with the table."""
+        entry = self._entries[number]
+        if isinstance(entry, LayerSpec):
+            with _seeded(self.seed, number):
+                module = self._call_build(number, entry)
+            if any(parameter.is_meta for parameter in module.parameters()):
+                raise self._reused_layer_error(number)
+            return module
+        return self._copy_listed(
+            number, lambda parameter: with_same_hooks(parameter, self.listed.initial_values(parameter).clone())
+        )
+
+    def _copy_listed(self, number: int, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+        """Copy the module that the script has given as layer `number`; `replace` gives the copy's parameters."""
+        try:
+            return copy_of(self.listed.modules[number], replace, originals=self.listed.originals[number]).cpu()
+        except (RuntimeError, TypeError) as error:
+            why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
+            raise model_error(self._model, why) from error
+
+    def skeleton(self, number: int) -> nn.Module:
+        """Return layer `number` for inspecting its shapes, if possible without allocating memory."""
+        entry = self._entries[number]
+        module = entry.module if isinstance(entry, ListedLayer) else self._build_without_values(number, entry)
+        check_layer(self._model, self.names[number], module)
+        return module
+
+    def _build_without_values(self, number: int, spec: LayerSpec) -> nn.Module:
+        """Build a layer on the meta device if it allows that; raise ConfigError if `build` reuses parameters."""
+        try:
+            # SkipInit: otherwise torch would import its compiler for random numbers on the meta device
+            with _seeded(self.seed, number), torch.device("meta"), SkipInit():
+                module = self._call_build(number, spec)
+        except Exception:  # some layers can't be built without values
+            module = self._build_unchecked(number)
+        if any(not parameter.is_meta for parameter in module.parameters()):
+            before = set(map(id, module.parameters()))
+            if before & set(map(id, self._build_unchecked(number).parameters())):
+                raise self._reused_layer_error(number)
+        return module
+
+    def _reused_layer_error(self, number: int) -> ConfigError:
+        why = "LayerSpec.build must make a new layer at each call; list the module itself to have it copied"
+        return model_error(self._model, f"layer {self.names[number]}: {why}")
+
+    def _call_build(self, number: int, spec: LayerSpec) -> nn.Module:
+        module = spec.build()
+        if not isinstance(module, nn.Module):
+            why = f"layer {self.names[number]}: build made {type(module).__name__}, not a module"
+            raise model_error(self._model, why)
+        return module
+
+    def _parameter_uses(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:
+        """Describe a layer's parameters for the table, each with a key that is equal for layers that share it."""
+        entry = self._entries[number]
+        ties = self._ties(number, skeleton, entry.ties) if isinstance(entry, LayerSpec) else None
+        return tuple(
+            ParameterUse(
+                name,
+                tuple(parameter.shape),
+                id(parameter) if ties is None else ties.get(id(parameter)),
+                parameter.requires_grad,
+            )
+            for name, parameter in skeleton.named_parameters()
+        )
+
+    def _ties(self, number: int, skeleton: nn.Module, ties: Mapping[str, str]) -> dict[int, Hashable]:
+        """Return the tie key of each tied parameter of a layer, by id of the parameter.
+
+        A parameter with several names in the layer may be tied by any of them.
+        """
+        named = dict(skeleton.named_parameters(remove_duplicate=False))
+        layer = f"layer {self.names[number]}"
+        keys: dict[int, Hashable] = {}
+        for name, key in ties.items():
+            if name not in named:
+                raise model_error(self._model, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
+            if key in keys.values() or id(named[name]) in keys:
+                why = f"{layer} uses {key!r} twice; let both names in it hold one Parameter object"
+                raise model_error(self._model, why)
+            if named[name]._backward_hooks:
+                why = f"{layer}: a hook on {name!r} would see the gradient of this use alone, as other layers share it"
+                raise model_error(self._model, f"{why}; list modules that hold one Parameter object")
+            keys[id(named[name])] = key
+        return keys
+
+
+@contextmanager
+def _seeded(seed: int, number: int) -> Iterator[None]:
+    """Seed the global generator by (seed, layer) only in this context, and restore its state afterwards."""
+    digest = hashlib.blake2b(f"{seed} {number}".encode(), digest_size=8).digest()  # the generator uses 32 bits of it
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(int.from_bytes(digest))
+        yield
+
+
+def _entries_of(model: object) -> tuple[ListedLayer | LayerSpec, ...]:
+    """Return the layers of a model, which is a sequence or has `layers()`; raise ConfigError for anything else."""
+    if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
+        entries = list(model)
+    elif callable(list_layers := getattr(model, "layers", None)) and not isinstance(list_layers, nn.Module):
+        entries = list(list_layers())
+    else:
+        raise model_error(model, "give it a method layers() that lists its layers, or pass the list")
+    if not entries:
+        raise model_error(model, "it has no layers; list at least one")
+    for number, entry in enumerate(entries):
+        if not isinstance(entry, nn.Module | ListedLayer | LayerSpec):
+            raise model_error(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
+    return tuple(ListedLayer(entry, "", [entry]) if isinstance(entry, nn.Module) else entry for entry in entries)
+
+
+def _loss_of(model: object) -> LossSum:
+    loss_sum = getattr(model, "loss_sum", None)
+    if loss_sum is None:
+        raise model_error(model, "give it a method loss_sum(output, targets), or pass loss=")
+    return loss_sum
+
+
+def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:
+    """Raise ConfigError if the model has parameters that belong to none of its layers."""
+    if not isinstance(model, nn.Module):
+        return
+    owned = {id(parameter) for layer in layers for parameter in layer.parameters()}
+    if missing := [name for name, parameter in model.named_parameters() if id(parameter) not in owned]:
+        raise model_error(model, f"parameters {missing} belong to no layer of layers()")
+
+
+def _elements_multiplied(layer: nn.Module) -> int:
+    """Count the elements of a layer's weight matrices, without embeddings, as an estimate of its compute cost."""
+    matrices = {
+        id(parameter): parameter.numel()
+        for module in layer.modules()
+        if not isinstance(module, nn.Embedding | nn.EmbeddingBag)
+        for parameter in module.parameters(recurse=False)
+        if parameter.dim() >= 2
+    }
+    return sum(matrices.values())

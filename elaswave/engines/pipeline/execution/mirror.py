@@ -1,0 +1,179 @@
+"""Lets the script's own modules show their weights while these are trained.
+
+If this worker computes with a weight in float32, the script's parameter shares its memory. Otherwise the parameter is
+NaN without memory, and the module raises an error with advice when it is called or saved.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.engines.pipeline.execution.embeddings import protect_layer, protect_listed_module, release_listed_module
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.module_copies import ABSENT, ListedModules, share_hooks
+from elaswave.engines.pipeline.execution.modules import cast
+from elaswave.engines.pipeline.execution.parameter_table import Table
+from elaswave.errors import ConfigError, Dismissed
+
+ELSEWHERE = (
+    "this worker doesn't have all its weights; they are here after the loop; to have them now, let every worker call "
+    "model.collect() after optimizer.step()"
+)
+TOO_LATE = "the job was done before this worker could take part; the other workers have the trained weights"
+
+
+class Mirror:
+    """Keeps the parameters of the listed modules in step with the weights that this worker has."""
+
+    def __init__(self, listed: ListedModules, table: Table) -> None:
+        self._listed = listed
+        self._parameters = {
+            id(parameter): (parameter, index)
+            for number, module in listed.modules.items()
+            for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
+        }
+        self._originals = [module for modules in listed.originals.values() for module in modules]
+        self._requires_grad = [
+            (parameter, parameter.requires_grad) for module in self._originals for parameter in module.parameters()
+        ]
+        self._shared: list[nn.Parameter] = []  # the script's parameters that this worker computes with
+        self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []  # (the script's, the copy that computes)
+        self._noted_versions: list[tuple[int, int]] = []  # address and version counter of each shared one
+        self._handles: list[RemovableHandle] = []
+        self._refusal_hooks: dict[nn.Module, RemovableHandle] = {}
+
+    def __contains__(self, parameter: nn.Parameter) -> bool:
+        return id(parameter) in self._parameters
+
+    def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
+        """Let the script's parameters share memory with the weights that this worker computes with; others get NaN.
+
+        `computing` has the parameters of each layer that this worker holds in the new layout.
+        """
+        if not self._handles:
+            for module in self._originals:
+                protect_listed_module(module)
+                self._handles += [
+                    module.register_state_dict_pre_hook(_refuse_if_absent),
+                    module.register_state_dict_post_hook(_clone_saved_weights),
+                ]
+        pairs = [
+            (listed, parameter)
+            for number in self._listed.modules.keys() & computing.keys()
+            for listed, (parameter, _) in zip(self._listed.modules[number].parameters(), computing[number], strict=True)
+        ]
+        self._shared = [listed for listed, parameter in pairs if listed is parameter]
+        self._separate = [(listed, parameter) for listed, parameter in pairs if listed is not parameter]
+        shared_ids = set(map(id, self._shared))
+        for parameter, _ in self._parameters.values():
+            if id(parameter) not in shared_ids:
+                parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
+        for number, module in self._listed.modules.items():
+            lacks_weights = any(id(parameter) not in shared_ids for parameter in module.parameters())
+            self._mark_missing(number, absent=lacks_weights)
+        self.note_versions()
+
+    def dismiss(self) -> None:
+        """Mark all weights as missing, as this worker has not trained and will not."""
+        self.follow({})
+        for module in self._originals:
+            vars(module)[ABSENT] = TOO_LATE
+
+    def note_versions(self) -> None:
+        """Store versions and addresses of the weights, so that `script_changes` can detect changes."""
+        self._noted_versions = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
+
+    def script_changes(self) -> tuple[bool, bool]:
+        """Return whether the script has replaced the memory of a shared parameter, and whether it has written into one.
+
+        Also passes hooks that the script has registered since on to the parameters of the computation.
+        """
+        for listed, parameter in self._separate:
+            share_hooks(listed, parameter)
+        present = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
+        if present == self._noted_versions:
+            return False, False
+        addresses, versions = zip(*present, strict=True)
+        old_addresses, old_versions = zip(*self._noted_versions, strict=True)
+        return addresses != old_addresses, versions != old_versions
+
+    def has_requires_grad_changed(self) -> bool:
+        return any(parameter.requires_grad is not before for parameter, before in self._requires_grad)
+
+    def fill(self, values: Callable[[int], torch.Tensor]) -> None:
+        """Give every parameter of the script its own memory, with a copy of the `values` for its index."""
+        for parameter, index in self._parameters.values():
+            parameter.data = values(index).clone()
+        for number in self._listed.modules:
+            self._mark_missing(number, absent=False)
+
+    def release(self) -> None:
+        """Remove the hooks that protect the script's modules during training, and stop watching their parameters."""
+        for handle in self._handles:
+            handle.remove()
+        for module in self._originals:
+            release_listed_module(module)
+        self._handles = []
+        self._shared = []
+        self._separate = []
+        self._noted_versions = []
+
+    def _mark_missing(self, number: int, *, absent: bool) -> None:
+        """Make the script's modules of a layer raise when called while their weights are `absent`, or undo that."""
+        for module in self._listed.originals[number]:
+            if absent and module not in self._refusal_hooks:
+                vars(module)[ABSENT] = ELSEWHERE
+                self._refusal_hooks[module] = module.register_forward_pre_hook(_refuse_if_absent)
+            elif not absent and module in self._refusal_hooks:
+                del vars(module)[ABSENT]
+                self._refusal_hooks.pop(module).remove()
+
+
+# Hooks are functions without state, so that modules can still be copied and pickled.
+
+
+def _refuse_if_absent(module: nn.Module, *_: object) -> None:
+    """Raise an error with advice when the script calls or saves a module whose weights this worker lacks."""
+    if (why := vars(module).get(ABSENT)) is not None:
+        raise Dismissed(why) if why == TOO_LATE else ConfigError("model", type(module).__name__, why)
+
+
+def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
+    """Copy weights that are saved, as later steps write into their memory, which also contains other data."""
+    for name, _ in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
+        if name in state and not state[name].requires_grad:
+            state[name] = state[name].clone()
+
+
+class Replica:
+    """A copy of all layers for evaluation, with its own buffers. Parameters of listed modules are the script's."""
+
+    def __init__(self, layers: Layers, is_listed: Callable[[nn.Parameter], bool]) -> None:
+        """Build all layers in evaluation mode; `is_listed` tells the script's own parameters, which `bind` skips."""
+        self._modules = [
+            layers.build_for_computation(number, torch.float32).eval() for number in range(layers.num_layers)
+        ]
+        for module in self._modules:
+            protect_layer(module)
+        self.parameters: dict[int, nn.Parameter] = {}
+        self._unlisted_parameters: list[tuple[nn.Parameter, int]] = []
+        for number, module in enumerate(self._modules):
+            named = dict(module.named_parameters())
+            for name, index in layers.table.of_layer(number):
+                self.parameters.setdefault(index, named[name])
+                if not is_listed(named[name]):
+                    self._unlisted_parameters.append((named[name], index))
+
+    def bind(self, values: Callable[[int], torch.Tensor]) -> None:
+        """Point the parameters that aren't the script's own to `values`, a function of their index in the table."""
+        for parameter, index in self._unlisted_parameters:
+            parameter.data = values(index)
+
+    def __call__(self, x: Any) -> Any:
+        x = cast(x, torch.float32)
+        for module in self._modules:
+            x = module(x)
+        return x

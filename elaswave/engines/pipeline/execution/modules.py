@@ -1,0 +1,302 @@
+"""Make the modules of a layer compute the same bits for a micro-batch on any worker.
+
+These things work as in torch:
+
+- `register_hook` on a parameter sees the gradient of one micro-batch, in the dtype of `training.precision`.
+- Forward and backward hooks of modules are also called when a micro-batch is recomputed.
+- With `weight_norm`, `prune` and `parametrizations.orthogonal`, the underlying parameters are trained.
+- Dropout, and other draws from torch's generator, depend on seed, step, micro-batch and layer, not on the worker.
+- A parameter with `requires_grad_(False)` before `job.pipeline` keeps its value.
+- The gradient of `nn.Embedding(sparse=True)` is made dense.
+- With `nn.Embedding(max_norm=...)`, the rows that a step looks up are renormalised before its update. An evaluation
+  renormalises none.
+- A dict from the dataset reaches the first layer unchanged, and the last layer may return a dict for the loss.
+
+These things are refused:
+
+- A loss that draws random numbers, as it may be computed more than once.
+- Batch norms and other buffers that change in forward, as they would depend on the distribution of work.
+- `spectral_norm`, which updates an estimate in each forward pass.
+- `max_norm` on a weight that another layer uses differently, whose worker would not see the renormalised rows.
+- `register_post_accumulate_grad_hook`, as no worker has the accumulated gradient.
+- A hook on a weight that LayerSpecs share, as it would see only one use.
+- Parameters that are not float32, as weights are updated in float32.
+- A tensor that `__init__` computes from parameters, as it would never be recomputed.
+
+Most of this is checked before the training. Buffers are checked during it: small ones in every micro-batch, and those
+above 4 KiB less and less often.
+"""
+
+import hashlib
+from collections.abc import Callable, Container, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import torch
+from torch import nn
+from torch.autograd.graph import GradientEdge, _engine_run_backward
+from torch.nn import functional
+
+from elaswave.errors import ConfigError
+from elaswave.state import rng_resharding
+
+T = TypeVar("T")
+StepAndSamples = tuple[int, Sequence[int]]  # of a micro-batch
+
+
+class SeededLayers:
+    """Seeds the given generators for step, samples and layer, before each layer that was found to draw."""
+
+    def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
+        self._seed = seed
+        self._generators = generators
+        self._layers_without_rng: set[int] = set()  # layers that have used no random numbers, and so need no seeding
+
+    def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
+        """Call a layer with seeded generators, unless an earlier call has shown that it draws no random numbers."""
+        if number in self._layers_without_rng:
+            return layer(*inputs)
+        key = hashlib.blake2b(repr((self._seed, number, *position)).encode(), digest_size=8).digest()
+        with rng_resharding.restoring(self._generators):
+            for generator in self._generators:
+                rng_resharding.seed(generator, int.from_bytes(key))
+            seeded = rng_resharding.SavedStates(self._generators)
+            output = layer(*inputs)
+            if not seeded.changed():
+                self._layers_without_rng.add(number)
+        return output
+
+    def compute_seeded(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
+        """Call `compute`, which runs the layers `numbers`; repeat it with seeding if one drew unseeded numbers.
+
+        That happens when a layer has not drawn before, such as a dropout just turned on. `inputs` must be unchanged for
+        the repetition.
+        """
+        saved = rng_resharding.SavedStates(self._generators)
+        versions = [tensor._version for tensor in inputs]
+        output = compute()
+        if not saved.changed():
+            return output
+        saved.restore()
+        if versions != [tensor._version for tensor in inputs]:
+            why = "start to draw random numbers late, and change their input; leave out inplace=True"
+            raise ConfigError("model", f"layers {numbers[0]}-{numbers[-1]}", why)
+        self._layers_without_rng.difference_update(numbers)
+        output = compute()
+        if saved.changed():
+            raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")
+        return output
+
+
+@contextmanager
+def evaluating(layer: nn.Module) -> Generator[None]:
+    """Put a layer into evaluation mode; afterwards each of its modules has its former mode."""
+    modes = {module: module.training for module in layer.modules()}
+    layer.eval()
+    try:
+        yield
+    finally:
+        layer.train(modes[layer])
+        for module, mode in modes.items():
+            module.training = mode
+
+
+Tensors = tuple[torch.Tensor, ...]
+
+
+def as_tuple(x: Any) -> Tensors:
+    parts = tuple(x) if isinstance(x, tuple | list) else (x,)
+    if not all(isinstance(part, torch.Tensor) for part in parts):
+        kinds = ", ".join(type(part).__name__ for part in parts)
+        raise ConfigError("model", kinds, "a layer must give a tensor or a tuple of tensors to the next")
+    return parts
+
+
+def as_argument(parts: Tensors) -> Any:
+    """Return tensors as a layer's argument: a single tensor without its tuple, as in nn.Sequential."""
+    return parts[0] if len(parts) == 1 else parts
+
+
+def first_with_gradient(x: Any) -> torch.Tensor | None:
+    return next((part for part in (x if isinstance(x, tuple | list) else (x,)) if part.requires_grad), None)
+
+
+def cast(inputs: Any, dtype: torch.dtype) -> Any:
+    """Cast the floating-point tensors in a layer's inputs, which may be nested, to `dtype`."""
+    if isinstance(inputs, Mapping):
+        return {name: cast(value, dtype) for name, value in inputs.items()}
+    if isinstance(inputs, torch.Tensor):
+        return inputs.to(dtype) if inputs.is_floating_point() else inputs
+    return as_argument(tuple(cast(value, dtype) for value in inputs)) if isinstance(inputs, tuple | list) else inputs
+
+
+def tensors_in(inputs: Any) -> list[torch.Tensor]:
+    if isinstance(inputs, torch.Tensor):
+        return [inputs]
+    if isinstance(inputs, Mapping):
+        inputs = list(inputs.values())
+    if not isinstance(inputs, tuple | list):
+        return []
+    return [tensor for part in inputs for tensor in tensors_in(part)]
+
+
+# Backward in two halves: gradients of inputs at once, and those of linear weights when there is time, as in zero-bubble
+# pipelines (https://arxiv.org/abs/2401.10241). If a schedule doesn't split the backward, the second half follows at
+# once: with the same products in the same order, so that no schedule changes bits.
+
+_Product = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor, torch.Tensor]
+"""Data for the gradients of one use of a linear layer: weight, bias, inputs, and the gradient of its output."""
+
+
+class GradientSink(Protocol):
+    """Receives the gradients of weights, or parts of them; that of a product is `rows.t() @ columns`."""
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None: ...
+
+
+class DeferredProducts:
+    """Postponed products, with their inputs; a sink receives each at once, while its inputs are in the cache."""
+
+    def __init__(self, sink: GradientSink | None = None) -> None:
+        self._sink = sink
+        self._products: list[_Product] = []
+
+    def put(self, product: _Product) -> None:
+        """Keep a linear layer's data to compute its weight gradient later; with a sink, compute it at once."""
+        if self._sink is None:
+            self._products.append(product)
+        else:
+            _compute_product(*product, self._sink)
+
+    def __len__(self) -> int:
+        return len(self._products)
+
+    @torch.no_grad()
+    def compute(self, sink: GradientSink) -> None:
+        """Compute all postponed weight gradients of linear layers, in order, and add them to `sink`."""
+        while self._products:
+            _compute_product(*self._products.pop(0), sink)
+
+    @torch.no_grad()
+    def compute_for(self, parameters: Container[torch.Tensor | None], sink: GradientSink) -> None:
+        """Compute only the products that have one of these parameters as their weight or bias."""
+        products = self._products
+        self._products = []
+        for product in products:
+            if product[0] in parameters or product[1] in parameters:
+                _compute_product(*product, sink)
+            else:
+                self._products.append(product)
+
+
+_active_deferred: DeferredProducts | None = None
+"""Receives the weight gradients of the current backward, which on a CPU runs in the calling thread."""
+
+
+def split_linears(model: nn.Module) -> int:
+    """Let the backward of every plain `nn.Linear` be split, except for weights with hooks; returns their number."""
+    layers = [module for module in model.modules() if type(module) is nn.Linear and "forward" not in vars(module)]
+    for layer in layers:
+        layer.forward = partial(_splittable_forward, layer)
+    return len(layers)
+
+
+def backward(
+    outputs: Sequence[torch.Tensor] | Sequence[GradientEdge],
+    gradients: Sequence[torch.Tensor | None] | None,
+    wanted: Sequence[torch.Tensor],
+    deferred: DeferredProducts,
+) -> list[torch.Tensor | None]:
+    """Run the first half of a backward pass, and return the gradients of the `wanted` tensors.
+
+    The products for linear weights go to `deferred`; a tensor that has only such products gets None.
+    """
+    global _active_deferred
+    before = _active_deferred
+    _active_deferred = deferred
+    try:
+        if gradients is None or any(gradient is None for gradient in gradients):
+            return list(torch.autograd.grad(outputs, wanted, gradients, allow_unused=True))
+        # `torch.autograd.grad` would import sympy first, to compare shapes: for half a second, in which other stages
+        # wait for this worker
+        keeps_graph = False
+        creates_graph = False
+        results = _engine_run_backward(
+            tuple(outputs), tuple(gradients), keeps_graph, creates_graph, tuple(wanted), True, accumulate_grad=False
+        )
+        return list(results)
+    finally:
+        _active_deferred = before
+
+
+def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+    """Compute a linear layer so that its weight's gradient can be postponed, where its parameters allow that."""
+    parameters = layer._parameters
+    weight = parameters.get("weight")
+    bias = parameters.get("bias")
+    # The plain function is needed for computed weights, gradient hooks, and partly frozen layers.
+    if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in parameters:
+        return functional.linear(inputs, layer.weight, layer.bias)
+    if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):
+        return functional.linear(inputs, weight, bias)
+    return _apply(inputs, weight, bias)
+
+
+def _compute_product(
+    weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: GradientSink
+) -> None:
+    """Compute a linear layer's weight and bias gradients from its inputs and output gradient, into `sink`."""
+    rows = _rows(gradient)
+    sink.add_product(weight, rows, _rows(inputs))
+    if bias is not None:
+        sink.add(bias, _cast(rows.sum(0), bias.dtype))
+
+
+def _rows(x: torch.Tensor) -> torch.Tensor:
+    return x.reshape(-1, x.shape[-1])
+
+
+def _cast(x: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """Return `x.to(dtype)`, skipping that call if the dtype is right, as it is slow even with nothing to do."""
+    return x if x.dtype is dtype else x.to(dtype)
+
+
+class _Linear(torch.autograd.Function):
+    """`functional.linear` whose backward can omit the weight's gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
+        ctx.weight = weight
+        ctx.bias = bias
+        ctx.inputs_dtype = inputs.dtype
+        if torch.is_autocast_enabled(inputs.device.type):
+            dtype = torch.get_autocast_dtype(inputs.device.type)
+            inputs = inputs.to(dtype)
+            weight = weight.to(dtype)
+            bias = None if bias is None else bias.to(dtype)
+        ctx.save_for_backward(inputs, weight)
+        return functional.linear(inputs, weight, bias)
+
+    @staticmethod
+    def backward(
+        ctx: Any, *gradients: torch.Tensor
+    ) -> tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]:
+        """Return the inputs' gradient; within this module's `backward`, those of weight and bias are deferred."""
+        (gradient,) = gradients
+        inputs, weight = ctx.saved_tensors
+        wants_inputs, wants_weight, _ = ctx.needs_input_grad
+        inputs_gradient = _cast(gradient @ weight, ctx.inputs_dtype) if wants_inputs else None
+        if not wants_weight:
+            return inputs_gradient, None, None
+        if _active_deferred is not None:
+            _active_deferred.put((ctx.weight, ctx.bias, inputs, gradient))
+            return inputs_gradient, None, None
+        rows = _rows(gradient)
+        bias = None if ctx.bias is None else rows.sum(0).to(ctx.bias.dtype)
+        return inputs_gradient, (rows.t() @ _rows(inputs)).to(ctx.weight.dtype), bias
+
+
+_apply: Callable[..., torch.Tensor] = super(torch.autograd.Function, _Linear).apply  # type: ignore[misc]
+"""`_Linear.apply` without its check for functorch transforms, which takes as long as a small layer."""

@@ -1,0 +1,66 @@
+"""Find the memory that a config's layers and optimizer need, without allocating it.
+
+Built-in models have formulas, so that planning for them doesn't import torch. Others run on torch's fake tensors.
+"""
+
+from elaswave.config import Config
+from elaswave.engines.pipeline.models.shape import shape_of
+from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
+
+ADAMW_STATE_BYTES = 12  # the master weight and two moments
+BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
+LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
+
+
+def footprint_of(config: Config) -> Footprint:
+    """Return the memory needs of a config's layers and optimizer, from which `elaswave plan` sizes the workers."""
+    profile = shape_of(config.model)
+    if profile is None:
+        from elaswave.engines.pipeline.execution.layers import Layers
+        from elaswave.engines.pipeline.execution.tracing import traced_layers
+        from elaswave.engines.pipeline.models.build import build_model
+        from elaswave.engines.pipeline.models.huggingface import from_path
+
+        seed = config.training.seed
+        is_pretrained = config.model.name == "transformers" and not config.model.adapter_rank
+        built = from_path(config.model, has_weights=False) if is_pretrained else build_model(config.model, seed)
+        model = Layers(built, seed=seed)
+        profile = model.profile()
+        layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
+    elif config.model.name in ("gpt", "encoder"):
+        layers = _transformer_layers(config)
+    else:
+        layers = [LayerMemory()] * profile.num_layers
+    return Footprint(profile=profile, layers=_with_loss(config, layers), state_bytes=_state_bytes(config))
+
+
+def _state_bytes(config: Config) -> int:
+    """Return the bytes of master weight and optimizer state that the configured optimizer keeps per element."""
+    if config.optimizer.name == "adamw" and not config.optimizer.options:
+        return ADAMW_STATE_BYTES
+    from elaswave.engines.pipeline.build import optimizer_maker
+    from elaswave.state.zero.schema import discover_unfused
+
+    _, schema = discover_unfused(optimizer_maker(config.optimizer), [{}])
+    return schema.element_bytes
+
+
+def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:
+    """Return the layers' sizes with the memory of the loss added to the last layer."""
+    *others, head = layers
+    logits = head.output * FLOAT_BYTES // weight_bytes(config)
+    return *others, head._replace(saved=head.saved + logits, scratch=max(head.scratch, LOSS_GRADIENTS * logits))
+
+
+def _transformer_layers(config: Config) -> list[LayerMemory]:
+    """Estimate by formula the memory that each layer of a built-in transformer needs for one micro-batch."""
+    model = config.model
+    tokens = config.training.micro_batch_size * model.sequence_length
+    row = model.width * weight_bytes(config)
+    hidden = tokens * row
+    logits = tokens * model.vocabulary * weight_bytes(config)
+    embedding = LayerMemory(output=hidden, gradients=(model.vocabulary + model.sequence_length) * row)
+    # A block's scratch memory is the size of its largest matrix, (4 * width, width).
+    block = LayerMemory(saved=BLOCK_ACTIVATIONS * hidden, output=hidden, scratch=4 * model.width * row)
+    head = LayerMemory(saved=2 * hidden, output=logits, scratch=model.vocabulary * row)
+    return [embedding, *[block] * model.layers, head]

@@ -1,0 +1,127 @@
+"""Gathers the new weights of a member's layers after the update, from the shards of all that hold these layers."""
+
+from collections.abc import Container
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device
+from elaswave.base.tensor_blocks import ShardSlot
+from elaswave.communicator.device_group import block_elements
+from elaswave.communicator.spans import blocks
+from elaswave.core.collective_backend import Carrying, Via
+from elaswave.engines.pipeline.execution.parameter_table import BucketKey
+from elaswave.engines.pipeline.sharded_state import select_ranges
+from elaswave.state.zero.optimizer import DeviceOptimizer
+from elaswave.state.zero.schema import MASTER
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.engine import LayersEngine
+
+
+def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> None:
+    """All-gather the updated weights of this worker's layers, in place of those that the step was computed with.
+
+    `state` is this worker's updated shard, and `version` the number of the step.
+    """
+    shards = engine.shards
+    stage = engine.stage
+    buckets = engine.buckets()
+    pieces = dict(shards.layout.pieces(shards.index))
+    weights = stage.weights
+    master = state.tensors[MASTER]
+    # A bucket that only this worker holds needs no gather: its weights can be a view of the master weights.
+    complete_on_host = {
+        key: master[slice(*pieces[number][0])]
+        for number, key, group in buckets
+        if group.size == len(pieces[number]) == 1 and master.dtype is weights.dtype
+    }
+    weights.begin_version(complete_on_host)
+    stage.bind()  # frees the old weights before the new ones are allocated
+    work = partial(_gather_buckets, engine, state, version, set(complete_on_host))
+    collective_backend = engine.member.collective_backend
+    on_device = (
+        collective_backend.carry_on(engine.member.world(), stage.device, work)
+        if collective_backend.is_on
+        else work(lambda group: group)
+    )
+    for key, gathered in on_device.items():
+        if key in complete_on_host:
+            assert isinstance(shards.optimizer, DeviceOptimizer)
+            stage.put_device_weights(key, gathered, version, shards.optimizer.arrival(state))
+        else:
+            assert stage.host_copies is not None
+            stage.put_device_weights(key, gathered, version, stage.host_copies.begin([(weights.flat(key), gathered)]))
+
+
+def _gather_buckets(
+    engine: "LayersEngine", state: ShardSlot, version: int, complete_on_host: Container[BucketKey], via: Via
+) -> dict[BucketKey, torch.Tensor]:
+    """All-gather the new weights of each bucket of this worker, and return those gathered on the device, by bucket.
+
+    Args:
+        state: this worker's shard after the step `version`.
+        complete_on_host: buckets whose host weights are this shard's own memory, and so need no gathering.
+        via: gives the collective backend for a group.
+    """
+    shards = engine.shards
+    stage = engine.stage
+    on_device = dict[BucketKey, torch.Tensor]()
+    pieces = dict(shards.layout.pieces(shards.index))
+    optimizer = shards.optimizer
+    device_master = optimizer.device_slot(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
+    for number, key, group in engine.buckets():
+        collective_backend = via(group)
+        spans = shards.layout.spans(number)
+        on_host = collective_backend.device == CPU if group.size > 1 else device_master is None
+        if on_host:
+            if key not in complete_on_host:
+                _gather_on_host(engine, state, version, (number, key), collective_backend)
+            stage.weights.mark_filled(key, version)
+            continue
+        own_part = select_ranges(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
+        own_part = copy_to_device(own_part, stage.device).to(stage.weights.dtype)
+        on_device[key] = own_part
+        if group.size > 1:
+            on_device[key] = own_part.new_empty(stage.weights.buckets.size(key))
+            collective_backend.all_gather(own_part, on_device[key], spans)
+    return on_device
+
+
+def _gather_on_host(
+    engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], collective_backend: Carrying
+) -> None:
+    """Gather a bucket's weights in host memory.
+
+    With a device this is done in blocks, and the device gets finished units while later blocks are gathered.
+    """
+    shards = engine.shards
+    stage = engine.stage
+    number, key = bucket
+    own_ranges = dict(shards.layout.pieces(shards.index))[number]
+    weights = stage.weights
+    spans = shards.layout.spans(number)
+    master = state.tensors[MASTER]
+    if stage.device == CPU:
+        collective_backend.all_gather(select_ranges(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
+        return
+    size = block_elements(collective_backend.size)
+    optimizer = shards.optimizer
+    all_blocks = blocks(spans, size)
+    own_blocks = blocks([own_ranges], size)
+    for index, block in enumerate(all_blocks):
+        # Before each block is gathered, this worker's part of it must have arrived from the device.
+        own_part = own_blocks[index][0] if index < len(own_blocks) else []
+        if (
+            own_part
+            and isinstance(optimizer, DeviceOptimizer)
+            and (arrived := optimizer.arrival(state, own_part[-1][1]))
+        ):
+            engine.member.mesh.await_device(arrived)
+        collective_backend.all_gather(select_ranges(master, own_part).to(weights.dtype), weights.flat(key), block)
+        next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
+        first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))
+        weights.mark_filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= first_missing], version)
+        stage.refresh_device_weights()

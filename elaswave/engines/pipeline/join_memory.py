@@ -1,0 +1,129 @@
+"""Keeps new workers out of a running job while their machine lacks the memory for them.
+
+They check that before they ask for a rank, so the members notice nothing of a join that is declined. Only this machine
+is checked: the members on others hand state over, and so need about as much as before, or less.
+
+A join needs about as much as the larger job. The members first free the previous version of their shards and snapshots,
+so they have one version in the old layout and one in the new. They free the old layout as soon as all have the new one,
+before the optimizer's step. With `snapshot.mode = "gradient"` that is a little more than a healthy step needs. A shard
+that is stepped on a GPU keeps both versions meanwhile, there and in pinned memory. `elaswave plan --lose` estimates the
+join that brings these ranks back: for a second node of two workers, with `--workers 4 --per-node 2 --lose 2 3`.
+
+New workers must leave the same reserve as a standby, in the machine and in its control groups. They look again every 2
+s, and are not restarted once they have given up. For activations, a new worker is expected to need what the members in
+its container take beyond the estimate; without such members, activations aren't counted. Nor is device memory. A
+standby isn't checked again, and a job that is paused for lack of workers takes every one. Only pipelines have this
+check.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import count
+from statistics import mean
+from typing import TYPE_CHECKING
+
+from elaswave.base import host_memory
+from elaswave.base.clock import Deadline
+from elaswave.base.formatting import counted, size
+from elaswave.base.topology import MACHINE_DIGITS, View, ViewMember
+from elaswave.engines.pipeline.planner.memory import Footprint, LayerMemory, WorkerMemory, memory_of, peak_of_join
+from elaswave.engines.pipeline.planner.scheduler import make_plan
+from elaswave.errors import DeadlineExceeded, RefusedError
+from elaswave.launch.agent.standby_room import room_in
+from elaswave.launch.command import tell_user
+from elaswave.launch.worker.node_client import NodeClient
+from elaswave.run.event_fields import Error
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.engine import LayersEngine
+
+CHECK_S = 2.0  # between two tries to find room
+
+
+def await_room(engine: "LayersEngine", client: NodeClient) -> None:
+    """Wait until this node's new workers fit into memory; raise RefusedError after `elasticity.wait_for_workers_s`.
+
+    A job that is paused takes them in any case, as it would end without them. One that has finished dismisses them.
+    """
+    patience_s = engine.member.config.elasticity.wait_for_workers_s
+    deadline = Deadline(patience_s)
+    is_told = False
+    while True:
+        preview = client.ask_preview(Deadline(patience_s))
+        view = preview.view
+        if (
+            not (view and view.members)
+            or view.paused
+            or not (message := _why_no_room(engine, view, len(preview.open_ranks)))
+        ):
+            return
+        if deadline.passed():
+            raise RefusedError(message)
+        if not is_told and client.wait_for_local_rank()[0] == preview.open_ranks[0]:
+            is_told = True
+            message += f". This node keeps trying for {patience_s:g} s"
+            engine.member.recorder.emit(Error, message=message, is_warning=True)
+            tell_user(message)
+        with suppress(DeadlineExceeded):  # no view comes, but the end of the job may
+            client.wait_view(view.epoch, Deadline(CHECK_S))
+
+
+def _why_no_room(engine: "LayersEngine", view: View, num_newcomers: int) -> str:
+    """Return why this node's new workers don't fit into the machine or a control group, and the remedy; or nothing."""
+    client = engine.member.client
+    grown = with_newcomers(view, num_newcomers, client.node_id, client.host_id)
+    footprint = _footprint_of_state(engine)
+    before, after = (_planned_memory(engine, footprint, members) for members in (view, grown))
+    neighbours = [member for member in view.members if member.host_id == client.host_id]
+    unplanned_bytes = num_newcomers * _unplanned_bytes(neighbours, before)
+    for pool in host_memory.MemoryGauge().pools():
+        # The workers of a container have the same host id, and those of a machine its first digits.
+        host = client.host_id[:MACHINE_DIGITS] if pool.is_machine else client.host_id
+        in_pool = {peer.worker_id: after[peer.worker_id] for peer in grown.members if peer.host_id.startswith(host)}
+        taken_bytes = sum(sum(before.get(worker_id, ())) for worker_id in in_pool)
+        needed_bytes = peak_of_join(engine.member.config, footprint, before, in_pool) + unplanned_bytes - taken_bytes
+        room = room_in([pool], are_workers_measured=True)
+        if num_newcomers and needed_bytes > max(0, room.spare_bytes):
+            return (
+                f"no memory for {counted(num_newcomers, 'new worker')}: the join needs {size(needed_bytes)} and a "
+                f"reserve of {size(room.reserve_bytes)}, but {room.describe()}. The job goes on with "
+                f"{counted(len(view.members), 'worker')}; free some memory, or add fewer workers or another machine"
+            )
+    return ""
+
+
+def with_newcomers(view: View, num_newcomers: int, node_id: str, host_id: str) -> View:
+    """Return the view that the job would have with new workers of a node, who take the lowest free ranks."""
+    taken_ranks = set(view.ranks())
+    free_ranks = (rank for rank in count() if rank not in taken_ranks)
+    newcomers = [
+        ViewMember(rank=next(free_ranks), worker_id=f"newcomer {number}", node_id=node_id, host_id=host_id, pid=0)
+        for number in range(num_newcomers)
+    ]
+    return replace(view, members=tuple(sorted([*view.members, *newcomers], key=lambda member: member.rank)))
+
+
+def _footprint_of_state(engine: "LayersEngine") -> Footprint:
+    """Return the sizes of the model without its activations: tracing them would run the script's layers."""
+    return Footprint(
+        profile=engine.stage.layers.profile(),
+        layers=(LayerMemory(),) * engine.stage.layers.num_layers,
+        state_bytes=engine.optimizer_handle.schema.element_bytes,
+    )
+
+
+def _planned_memory(engine: "LayersEngine", footprint: Footprint, view: View) -> dict[str, WorkerMemory]:
+    """Return what the members of a view keep in host memory, by worker id."""
+    config = engine.member.config
+    planned = memory_of(config, footprint, make_plan(config, None, view, footprint.profile))
+    if engine.member.device_kind == "cpu":
+        return planned
+    return {worker_id: memory._replace(sums=0, passes=0) for worker_id, memory in planned.items()}
+
+
+def _unplanned_bytes(neighbours: Sequence[ViewMember], planned: Mapping[str, WorkerMemory]) -> int:
+    """Return by how much a new worker will grow beyond its planned memory, as by activations, if it is like these."""
+    surpluses = [host_memory.resident_bytes(peer.pid) - sum(planned[peer.worker_id]) for peer in neighbours]
+    return max(0, int(mean(surpluses or [0])) - host_memory.resident_bytes(os.getpid()))

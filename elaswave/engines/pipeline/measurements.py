@@ -1,0 +1,234 @@
+"""Gives the planner its measurements: the time that each layer takes, and which members are slow."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from elaswave.base import device
+from elaswave.base.topology import View
+from elaswave.config import Config, PolicyName
+from elaswave.core.cost_model import (
+    CostReport,
+    fix_for_plan,
+    have_slowdowns_changed,
+    message_cost,
+    message_s,
+    pass_times,
+    slowdowns,
+)
+from elaswave.core.member import Member
+from elaswave.core.profile import Profile
+from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
+from elaswave.engines.pipeline.dvfs.governor import Governor
+from elaswave.engines.pipeline.execution.meter import LAYER_WORDS
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.plan_changes import PlanNews
+from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, layers_gib_of
+from elaswave.engines.pipeline.planner.scheduler import POLICIES, make_plan, step_time
+from elaswave.run.event_fields import Costs, Slow
+
+WORTHWHILE_TIME_SHARE = 0.97  # a new plan without a fault must make steps shorter than this share of their present time
+
+
+class Pacing(Speeds):
+    """Measured costs: this worker's own, and those that all members agree on."""
+
+    def __init__(self, config: Config, governor: Governor) -> None:
+        super().__init__(config)
+        self._governor = governor
+        self.present_plan = EMPTY_PLAN
+        self._news = PlanNews()
+        self._stage: Stage | None = None
+        # a plan whose clocks are to be chosen, and this worker's index
+        self._plan_without_clocks: tuple[Plan, int] | None = None
+        self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
+
+    def begin(self, stage: Stage) -> None:
+        """Set the model; only the first call, before the first plan, has an effect."""
+        if self._agreed is None:
+            self._stage = stage
+            self._memory = device.memory(stage.device).total_bytes
+            self.set_profile(stage.layers.profile())
+
+    @property
+    def stage(self) -> Stage:
+        assert self._stage is not None, "the first plan begins it"
+        return self._stage
+
+    @property
+    def costs(self) -> tuple[float, ...]:
+        return self.stage.layers.profile().costs
+
+    # -- reports -----------------------------------------------------------------------------------------------
+
+    def report(self, member: Member, step: int) -> list[int]:
+        """Return this worker's measured times for the commit of a step; empty in most steps."""
+        self.stage.meter.commit()
+        if not self.due(step):
+            return []
+        held = self.present_plan.layers[member.index]
+        layers = self.stage.meter.report_layers(
+            held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slowdown
+        )
+        return [*spares_report(member, step), *self.stage.meter.report_messages(), *layers]
+
+    def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
+        """Announce a new plan, and add the members' reports from a step's commit, if any, to the agreed costs."""
+        self._news.note_step(member, step, self.present_plan)
+        self.standby = None
+        if not rows or not rows[0]:  # no times were due in this step
+            return
+        reports = [
+            _cost_report(worker_id, layers, row[SPARES_WORDS:])
+            for worker_id, layers, row in zip(self.present_plan.worker_ids, self.present_plan.layers, rows, strict=True)
+        ]
+        self.add_reports(member, step, [row[:SPARES_WORDS] for row in rows], reports)
+        if member.index == 0:
+            times = [[None if s is None else float(f"{s:.4g}") for s in row] for row in pass_times(self.agreed)]
+            message = message_s(self.agreed)
+            member.recorder.emit(Costs, step=step, epoch=member.entered_epoch, layers=times, message=message)
+
+    # -- plans -------------------------------------------------------------------------------------------------
+
+    def plan(self, before: View | None, view: View) -> Plan:
+        """Plan the work for the members of `view` by the agreed costs and slowdowns; `before` is the last view."""
+        self._agreed = fix_for_plan(self.agreed)
+        if self.agreed.costs is not None:
+            self.stage.layers.set_costs(self.agreed.costs)
+        profile = self.profile()
+        if self._config.planner.policy is not PolicyName.ELASWAVE:
+            return POLICIES[self._config.planner.policy].make_plan(self._config, before, view, profile)
+        return make_plan(self._config, before, view, profile, self.agreed.slowdowns)
+
+    def profile(self) -> Profile:
+        """Return the planner's input: the layers' costs and sizes, the cost of a message, and the memory limit."""
+        stage = self.stage
+        limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
+        return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
+
+    def version(self) -> list[int]:
+        """Return numbers by which members find the newest measured costs, followed by the device memory known here."""
+        return [*super().version(), self._memory]
+
+    def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
+        """Give all members the newest cost model and the smallest device memory; return whether the plan is invalid."""
+        before = self.agreed
+        memories = {memory for *_, memory in rows}
+        self._memory = min(memories)
+        changed = super().share_newest(member, [row[:-1] for row in rows]) or len(memories) > 1
+        if self.agreed is not before:
+            self.stage.layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
+        return changed
+
+    def better_plan(self, member: Member) -> Plan | None:
+        """Return a faster plan after a member became slow or ceased to be; None if a change is not worth it.
+
+        All members get the same result.
+        """
+        if member.view is None or self._agreed is None or not have_slowdowns_changed(self.agreed):
+            return None
+        if self._config.planner.policy is not PolicyName.ELASWAVE:
+            return None
+        considered = self.agreed.considered  # the slowdowns at the last such decision
+        current = slowdowns(self.agreed)
+        profile = self.profile()
+        costs = self.costs
+        parallel = self._config.parallelism
+        new_plan = make_plan(self._config, member.view, member.view, profile, current)
+        present_time = step_time(self.present_plan, parallel, costs, current)
+        is_worth_it = step_time(new_plan, parallel, costs, current) < present_time * WORTHWHILE_TIME_SHARE
+        better = new_plan if is_worth_it else None
+        planned_for = current if is_worth_it else self.agreed.slowdowns
+        self._agreed = replace(self.agreed, considered=current, slowdowns=planned_for)
+        if member.index == 0:
+            changed = considered.keys() | current.keys() if is_worth_it else considered.keys() ^ current.keys()
+            for worker_id in sorted(changed):
+                _report_speed_change(member, self.present_plan, worker_id, current.get(worker_id), better)
+        return better
+
+    def worker_to_relieve(self, member: Member) -> str | None:
+        """Return the worker id of the straggler that a standby replaces now, if any; the same on every member."""
+        config = self._config
+        costs = self.costs
+        view = member.view
+        plan = self.present_plan
+        if self.standby is None or config.planner.policy is not PolicyName.ELASWAVE or view is None:
+            return None
+
+        def best(slow: Mapping[str, float]) -> float:
+            new_plan = make_plan(config, view, view, self.profile(), slow)
+            return step_time(new_plan, config.parallelism, costs, slow)
+
+        return self.worker_to_swap(member, lambda slow: step_time(plan, config.parallelism, costs, slow), best)
+
+    def speeds(self, plan: Plan) -> list[float] | None:
+        """Return the relative speed of each member of a plan; None while no member is slow."""
+        slow: Mapping[str, float] = self.agreed.slowdowns if self._agreed is not None else {}
+        if not slow.keys() & set(plan.worker_ids):
+            return None
+        return [1 / slow.get(worker_id, 1.0) for worker_id in plan.worker_ids]
+
+    # -- clocks ------------------------------------------------------------------------------------------------
+
+    def plan_clocks(self, plan: Plan, member: int) -> None:
+        """Note that clocks must be chosen for a plan in which this worker is `member`.
+
+        Choosing takes time, so `choose_clocks` does it once this worker computes again.
+        """
+        self._plan_without_clocks = plan, member
+
+    def choose_clocks(self) -> None:
+        """Start to choose the device clocks for the plan that `plan_clocks` has noted, if one is waiting."""
+        if self._plan_without_clocks is not None:
+            plan, member = self._plan_without_clocks
+            self._plan_without_clocks = None
+            speeds = self.speeds(plan)
+            slowdowns = None if speeds is None else [1 / speed for speed in speeds]
+            self._governor.choose_for_plan(plan, member, self.costs, slowdowns)
+
+
+def _report_speed_change(
+    member: Member, present: Plan, worker_id: str, slowdown: float | None, new_plan: Plan | None
+) -> None:
+    """Emit the event that a worker became slow or ceased to be, with the effect on its share of the work."""
+    rank = member.entered_view.rank_of(worker_id)
+    if rank is None:
+        return
+    plans = (present, new_plan or present)
+    counts = [len(plan.micro_batches[plan.index_of(worker_id)]) for plan in plans]
+    layers = [len(plan.layers[plan.index_of(worker_id)]) for plan in plans]
+    if slowdown is None:
+        speed = "is back to normal speed"
+    elif slowdown <= 1:  # it is cleared only after several such reports
+        speed = "keeps up with its peers for now"
+    else:
+        speed = f"computes {slowdown:.3g}x slower than its peers"
+    effects = [f"{counts[0]} -> {counts[1]} micro-batches"] if counts[0] != counts[1] else []
+    effects += [f"{layers[0]} -> {layers[1]} layers"] if layers[0] != layers[1] else []
+    if not effects and slowdown is not None:
+        effects = [
+            "it keeps its share, as moving work would save no time"
+            if new_plan is None
+            else "others do more of the work"
+        ]
+    member.recorder.emit(
+        Slow,
+        step=member.step,
+        epoch=member.entered_epoch,
+        target_rank=rank,
+        factor=slowdown or 1.0,
+        slow=slowdown is not None,
+        micro_batches=counts,
+        layers=layers,
+        message=f"rank {rank} {speed}" + (f": {', '.join(effects)}" if effects else ""),
+    )
+
+
+def _cost_report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> CostReport:
+    """Decode the times of messages and of its `layers` that a worker has reported; see `Pacing.report`."""
+    took_ns, messages_work, *row = row
+    rows = []
+    for position, layer in enumerate(layers):
+        forward, inputs, weights, work = row[position * LAYER_WORDS : (position + 1) * LAYER_WORDS]
+        if work:
+            rows.append((layer, forward, inputs, weights, work))
+    return CostReport(worker_id=worker_id, rows=tuple(rows), messages=(took_ns, messages_work))

@@ -1,0 +1,276 @@
+"""Moves state into a new layout in the background, as it isn't needed until the step is reduced and updated.
+
+ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking migration": weights come first and are waited for; master
+weights and optimizer state are sent while the interrupted step is computed.
+"""
+
+import os
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.clock import SYSTEM
+from elaswave.base.ranges import join
+from elaswave.base.tensor_blocks import Scalars
+from elaswave.communicator.group import Group
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.state.zero.interleaved_layout import addends
+from elaswave.state.zero.remap import Part, Remap
+from elaswave.state.zero.snapshots import Placements
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.sharded_state import LocalShards
+
+Task = Callable[[], object]
+
+NICENESS = 5  # added to the worker's niceness for this thread, so that training gets the processors first
+
+
+def make_thread() -> ThreadPoolExecutor:
+    """Return an executor with one background thread of lowered priority."""
+
+    def lower_priority() -> None:
+        os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
+
+    return ThreadPoolExecutor(1, "tasks", lower_priority)
+
+
+class TaskQueue:
+    """A queue of background tasks, done in order."""
+
+    def __init__(self, thread: Executor) -> None:
+        self._thread = thread
+        self._submitted = deque[tuple[Future[object], Task]]()
+
+    def add(self, *tasks: Task) -> None:
+        self._submitted.extend((self._thread.submit(task), task) for task in tasks)
+
+    @property
+    def is_done(self) -> bool:
+        return all(future.done() for future, _ in self._submitted)
+
+    def finish(self, between: Callable[[], object] = lambda: None) -> None:
+        """Complete all tasks now; those that the thread has not started are done here, with `between` after each."""
+        left = self.cancel_unstarted()
+        while self._submitted:
+            self._submitted.popleft()[0].result()
+        for task in left:
+            task()
+            between()
+
+    def drop(self) -> None:
+        """Discard all tasks; none is running any more when this returns."""
+        self.cancel_unstarted()
+        wait([future for future, _ in self._submitted])
+        self._submitted.clear()
+
+    def cancel_unstarted(self) -> list[Task]:
+        """Cancel tasks that the thread has not started, last first, so that the order of tasks is kept."""
+        left: list[Task] = []
+        while self._submitted and self._submitted[-1][0].cancel():
+            left.append(self._submitted.pop()[1])
+        return left[::-1]
+
+
+class Migration:
+    """One worker's part in the transfer of the state into a new layout.
+
+    A background thread copies state on this worker and touches new memory; the main thread handles all messages.
+
+    Args:
+        shards: this worker's part of the new layout, to be filled.
+        scalars: the state of the transferred version that is not per element.
+        shard_remap: the transfer that fills this worker's shard; None when it is filled already.
+        sums_remap: the transfer of gradient sums from members that have computed layers which they don't hold any more.
+        sums_target: the tensor in which these sums are added up.
+        kept_copies: snapshots that their holders have already.
+        is_join: workers join a healthy job. The next version then gets its memory only once the old layout is freed.
+
+    Attributes:
+        is_pending: the shard is not complete yet, or not proved complete on all members.
+    """
+
+    def __init__(
+        self,
+        shards: "LocalShards",
+        version: int,
+        thread: Executor,
+        scalars: Scalars | None = None,
+        shard_remap: Remap | None = None,
+        sums_remap: Remap | None = None,
+        sums_target: torch.Tensor | None = None,
+        weight_bytes: int = 0,
+        kept_copies: Placements = frozenset(),
+        is_join: bool = False,
+    ) -> None:
+        self.is_join = is_join
+        self.weight_bytes = weight_bytes
+        self.bytes_received = sum(remap.bytes_received for remap in (shard_remap, sums_remap) if remap is not None)
+        self._new_shards = shards
+        self._version = version
+        self._scalars = scalars
+        self._shard_remap = shard_remap
+        self._sums_remap = sums_remap
+        self._sums_target = sums_target
+        self._kept_copies = kept_copies
+        self.is_pending = True
+        self.digest = 0
+        self.waited_s = 0.0
+        self._has_begun = False
+        self._is_packed = False
+        self._is_sent = False
+        self._is_unpacking = False
+        self._has_arrived = False
+        self._tasks = TaskQueue(thread)
+        self._to_copy = list[Task]()
+        self._prefault_queue = TaskQueue(thread)  # touches new pages; separate, as the shard needn't wait for that
+        self._to_prefault = [] if is_join else shards.prefault_tasks()
+
+    def progress(self) -> None:
+        """Start the transfer, or handle what has arrived; doesn't wait.
+
+        Background copying starts only at the second call, when all members compute: while the pipeline fills, a delay
+        on one worker holds up all.
+        """
+        if not self._has_begun:
+            self._begin()
+        elif not self._has_arrived and self._advance():
+            self._complete()
+
+    def _begin(self) -> None:
+        """Post the receives for the new shard, and send what others need, or have it packed in the background first."""
+        self._has_begun = True
+        if self._shard_remap is not None:
+            self._shard_remap.post_receives()
+            if self._shard_remap.is_contiguous:
+                self._pack()
+                self._send()
+            else:
+                self._tasks.add(self._pack)
+            self._to_copy = self._shard_remap.local_copies()
+
+    def _advance(self) -> bool:
+        """Start the work that can start, without waiting, and return whether the own shard is filled."""
+        self._start_tasks()
+        if self._shard_remap is None:
+            return True
+        self._send()
+        if self._is_sent and not self._is_unpacking and self._shard_remap.is_ready:
+            self._is_unpacking = True
+            self._tasks.add(self._unpack)
+        return self._is_unpacking and self._tasks.is_done
+
+    def await_shard(self) -> None:
+        """Wait for the shard, and start to copy it to its holders. After PeerLost, the old layout is as it was."""
+        if self._has_arrived:
+            return
+        start = SYSTEM.monotonic()
+        if not self._has_begun:
+            self._begin()
+        self._start_tasks()
+        if self._shard_remap is not None:
+            self._tasks.finish(self._send_and_poll)
+            self._send()
+            if not self._is_unpacking:
+                self._shard_remap.wait()
+                self._unpack()
+        self._complete()
+        self.waited_s += SYSTEM.monotonic() - start
+
+    def finish(self) -> None:
+        """Wait for the shard, as `await_shard` does, and for the memory that the next step will fill."""
+        self.await_shard()
+        start = SYSTEM.monotonic()
+        self._prefault_queue.finish()
+        self.waited_s += SYSTEM.monotonic() - start
+
+    def abandon(self) -> None:
+        """Abandon the transfer after a member has failed. No background work writes any more when this returns."""
+        self._tasks.drop()
+        self._prefault_queue.drop()
+
+    def _start_tasks(self) -> None:
+        """Give the background thread the local copies into the new shard, and the touching of new memory."""
+        self._tasks.add(*self._to_copy)
+        self._prefault_queue.add(*self._to_prefault)
+        self._to_copy = []
+        self._to_prefault = []
+
+    def _pack(self) -> None:
+        """Copy the parts that other workers need into their send buffers."""
+        assert self._shard_remap is not None
+        self._shard_remap.pack()
+        self._is_packed = True
+
+    def _send(self) -> None:
+        """Send the packed parts once; do nothing while they are still being packed."""
+        assert self._shard_remap is not None
+        if self._is_packed and not self._is_sent:
+            self._is_sent = True
+            self._shard_remap.send()
+
+    def _send_and_poll(self) -> None:
+        assert self._shard_remap is not None
+        self._send()
+        self._shard_remap.poll()
+
+    def _unpack(self) -> None:
+        """Put the received parts into the new shard, make it the optimizer's state, and compute its digest."""
+        assert self._shard_remap is not None
+        assert self._scalars is not None
+        self._is_unpacking = True
+        self._shard_remap.unpack()
+        self._new_shards.optimizer.adopt(self._version, self._scalars)
+        self.digest = self._new_shards.digest(self._new_shards.index, self._version)
+
+    def _complete(self) -> None:
+        """End the transfer of the own shard, and start to send its snapshots to holders that lack them."""
+        if self._shard_remap is None:
+            self.digest = self._new_shards.digest(self._new_shards.index, self._version)
+        # The transfer and its finished tasks would keep the old layout in memory until the next recovery.
+        self._tasks.finish()
+        self._shard_remap = None
+        self._has_arrived = True
+        self._new_shards.pool.start_state(self._new_shards.optimizer.state(), skipped=self._kept_copies)
+
+    def take_sums(self) -> torch.Tensor | None:
+        """Wait for the gradient sums of the current step that other members have for this shard; None if none."""
+        if self._sums_remap is None:
+            return None
+        self._sums_remap.finish()
+        sums = self._sums_target
+        self._sums_remap = None
+        self._sums_target = None
+        return sums
+
+
+def send_sums_to_owners(
+    stage: Stage, group: Group, shards: "LocalShards", set_aside: Mapping[str, Sequence[int]], tag: int
+) -> tuple[Remap | None, torch.Tensor | None]:
+    """Start to send gradient sums of layers that a worker no longer holds to the owners of their shards.
+
+    That saves computing them again after a failure. `set_aside` has, by worker id, the units with such sums. Returns
+    the running transfer, and the tensor in which this shard's sums add up; (None, None) if no worker has any.
+    """
+    if not any(set_aside.values()):
+        return None, None
+    gradients = stage.gradients
+    bounds = stage.layers.table.unit_bounds
+    ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in set_aside.items()}
+    wanted = {worker_id: shards.layout.ranges(i) for i, worker_id in enumerate(group.members)}
+    local_units = sorted(gradients.set_aside)
+    parts = [gradients.set_aside[unit] for unit in local_units]
+    source = torch.cat(parts) if parts else torch.empty(0, dtype=gradients.dtype)
+    sums_target = torch.zeros(shards.layout.size(shards.index), dtype=gradients.dtype)
+    remap = Remap(
+        group,
+        addends(ranges, wanted),
+        {0: Part(ranges=ranges[group.members[group.rank]], tensors={"sum": source})},
+        Part(ranges=shards.layout.ranges(shards.index), tensors={"sum": sums_target}),
+        tag=tag,
+        add=True,
+    )
+    return remap.start(), sums_target

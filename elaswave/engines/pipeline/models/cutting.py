@@ -1,0 +1,299 @@
+"""Cuts a causal language model of `transformers` into layers: embedding, blocks, norm, head.
+
+Each layer is a copy of the whole model in which all other layers are replaced by modules that pass activations on. So
+what the model does around its blocks (masks, rotary positions, scaled logits, the routers' loss) remains its own code.
+"""
+
+import copy
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any, NamedTuple, Self
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from elaswave.engines.pipeline.models.transformer import keep_attributes
+from elaswave.errors import ConfigError
+
+IGNORED_LABEL = -100
+ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
+MODEL_ERRORS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    ImportError,
+    LookupError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+)
+"""Errors that models raise at a config or an input they don't support."""
+
+
+class InseparableBlocks(Exception):
+    """The error raised when a model's blocks can't be separated into layers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartNames:
+    """Names of a model's parts, as submodules."""
+
+    trunk: str  # module with the list of blocks; the first layer
+    token: str
+    before_blocks: tuple[str, ...]  # other embeddings, which are added to that of tokens, such as positions
+    dropouts: tuple[str, ...]  # dropouts between the embeddings and the first block
+    blocks: tuple[str, ...]  # in order; empty where the trunk is one layer
+    after_blocks: tuple[str, ...]  # norms between the last block and the head
+    head: str
+
+    @property
+    def layers(self) -> tuple[str, ...]:
+        return self.trunk, *self.blocks, *self.after_blocks, self.head
+
+    def modules_of(self, layer: str) -> tuple[str, ...]:
+        """Return the names of the submodules that hold a layer's weights."""
+        return (self.token, *self.before_blocks) if layer == self.trunk and self.blocks else (layer,)
+
+
+def find_parts(model: Any, setting: str) -> PartNames:
+    """Return the names of the parts that a model can be cut into: embedding, blocks, norm and head.
+
+    If the blocks can't be separated, the parts are the head and all the rest. If that fails too, a ConfigError names
+    `setting`.
+    """
+    try:
+        parts = _part_names_of(model)
+        _check_nothing_between_layers(model, parts)
+    except (*MODEL_ERRORS, InseparableBlocks):
+        try:
+            parts = _trunk_and_head(model)
+            _check_head(model, parts)
+        except (*MODEL_ERRORS, InseparableBlocks) as error:
+            why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
+            raise ConfigError(setting, type(model).__name__, why) from error
+    return parts
+
+
+def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping[str, nn.Module] | None = None) -> Any:
+    """Return a copy of the model that computes only the layer `name`; the other layers pass activations through.
+
+    The copy has no parameters but those of that layer.
+
+    Args:
+        substitutes: by name, modules to use in place of copies of the layer's submodules.
+    """
+    replacements = dict(substitutes or {})
+    if not parts.blocks:
+        if name != parts.trunk:
+            replacements[parts.trunk] = HiddenStates()
+    elif name != parts.trunk:
+        replacements[parts.token] = PassThrough()
+        replacements |= {other: ZeroEmbedding() for other in parts.before_blocks}
+    for other in (*parts.dropouts, *parts.blocks, *parts.after_blocks, parts.head):
+        if other != name and not (other in parts.dropouts and name == parts.trunk):
+            replacements[other] = PassThrough()
+    for path, replacement in replacements.items():
+        keep_attributes(model.get_submodule(path), replacement)
+    with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
+        return copy.deepcopy(model, {id(model.get_submodule(path)): module for path, module in replacements.items()})
+
+
+def next_token_loss(output: torch.Tensor | tuple[torch.Tensor, torch.Tensor], targets: torch.Tensor) -> torch.Tensor:
+    """Return the loss that transformers computes for a micro-batch, times the number of its targets that count."""
+    logits, router_loss = output if isinstance(output, tuple) else (output, None)
+    total = functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
+    return total if router_loss is None else total + router_loss.mean() * (targets != IGNORED_LABEL).sum()
+
+
+class PassThrough(nn.Module):
+    """Replaces a module: returns its first argument."""
+
+    def forward(self, x: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
+        return x
+
+
+class ZeroEmbedding(nn.Module):
+    """Replaces an embedding whose output is added."""
+
+    def forward(self, *others: Any, **named: Any) -> torch.Tensor:
+        return torch.zeros(())
+
+
+class HiddenStates(nn.Module):
+    """Replaces everything below the head: returns its argument in the form of that module's output."""
+
+    def forward(self, *others: Any, inputs_embeds: torch.Tensor, **named: Any) -> Any:
+        return import_module("transformers.modeling_outputs").MoeModelOutputWithPast(last_hidden_state=inputs_embeds)
+
+
+class Activations(NamedTuple):
+    """The tensors that a layer passes to the next.
+
+    A tensor without elements stands for None, as only tensors can be sent.
+    """
+
+    hidden: torch.Tensor  # (batch, sequence, width)
+    attention_mask: torch.Tensor = torch.empty(0, device="cpu")
+    position_ids: torch.Tensor = torch.empty(0, device="cpu")
+    router_logits: torch.Tensor = torch.empty(0, device="cpu")  # (routers so far, tokens, experts)
+
+    def keywords(self) -> dict[str, torch.Tensor]:
+        """Return these activations as keyword arguments of the model's forward."""
+        optional = {"attention_mask": self.attention_mask, "position_ids": self.position_ids}
+        return {"inputs_embeds": self.hidden} | {name: value for name, value in optional.items() if value.numel()}
+
+
+class ModuleLayer(nn.Module):
+    """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
+
+    def __init__(self, shell: Any, name: str, parts: PartNames) -> None:
+        """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
+        super().__init__()
+        self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
+        self._is_trunk = name == parts.trunk
+        self._is_head = name == parts.head
+        self._has_router_loss = getattr(shell.config.get_text_config(), ROUTER_LOSS, False)
+        if self._has_router_loss:
+            shell.loss_function = _zero_loss
+        owner = shell.get_submodule(name)
+        # Share the module's own tables, so that this layer has its parameters and buffers under the same names.
+        self._parameters = owner._parameters
+        self._buffers = owner._buffers
+        self._non_persistent_buffers_set = owner._non_persistent_buffers_set
+        self._modules = owner._modules
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode of this layer and of the model around it, which may have dropouts of its own."""
+        set_training(self._shell[0], mode)
+        return super().train(mode)
+
+    def forward(self, x: Any) -> Any:
+        """Compute this layer inside the cut-down model, and return its activations for the next layer.
+
+        The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions. The last one
+        gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
+        """
+        if self._is_trunk:
+            inputs = x if isinstance(x, Mapping) else {"input_ids": x}
+            passed_on = {name: value for name, value in inputs.items() if name != "input_ids"}
+            return self._through_trunk(inputs, Activations(inputs["input_ids"], **passed_on))
+        received = Activations(*x) if isinstance(x, tuple) else Activations(x)
+        return self._through_head(received) if self._is_head else self._through_trunk(received.keywords(), received)
+
+    def _through_trunk(self, inputs: Mapping[str, torch.Tensor], received: Activations) -> Any:
+        """Run the model below its head, where only this layer computes, and return the next layer's input.
+
+        The mask, positions and routers' logits in `received` are passed on with the new hidden states.
+        """
+        output = self._shell[0].base_model(**inputs, use_cache=False)
+        result = received._replace(hidden=output.last_hidden_state)
+        if self._has_router_loss and (logits := output.get("router_logits")):
+            earlier = [received.router_logits] if received.router_logits.numel() else []
+            result = result._replace(router_logits=torch.cat([*earlier, torch.stack(logits)]))
+        return tuple(result) if any(part.numel() for part in result[1:]) else result.hidden
+
+    def _through_head(self, received: Activations) -> Any:
+        """Return the logits for the last hidden states; with a mixture of experts' auxiliary loss, that loss, too."""
+        (shell,) = self._shell
+        if not self._has_router_loss:
+            return shell(inputs_embeds=received.hidden, use_cache=False).logits
+
+        def add_router_logits(module: nn.Module, inputs: object, output: Any) -> None:
+            output["router_logits"] = received.router_logits.unbind()
+
+        # With labels the model adds the routers' loss, by its own formula and weight, to that of `_zero_loss`.
+        labels = torch.full(received.hidden.shape[:2], IGNORED_LABEL, device=received.hidden.device)
+        with shell.base_model.register_forward_hook(add_router_logits):
+            output = shell(**received.keywords(), labels=labels, use_cache=False)
+        return output.logits, output.loss.reshape(1)
+
+
+def set_training(model: nn.Module, mode: bool) -> None:
+    """Set a model's mode as `model.train(mode)` does, but without choosing kernels anew.
+
+    The transformers package can't choose them for a model without parameters.
+    """
+    for module in model.modules():
+        module.training = mode
+
+
+def _zero_loss(logits: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
+    """Stand in for the model's loss function, so that the loss it returns is the routers' loss alone."""
+    return logits.new_zeros((), dtype=torch.float32)
+
+
+def _check_nothing_between_layers(model: Any, parts: PartNames) -> None:
+    """Check that the model without its layers returns its input, also in training."""
+    x = _test_activations(model)
+    trunk = shell_of(model, parts, "").base_model  # no layer has this name, so all pass their input through
+    set_training(trunk, True)
+    with torch.random.fork_rng(devices=[]):
+        if not torch.equal(trunk(inputs_embeds=x, use_cache=False).last_hidden_state, x):
+            raise InseparableBlocks
+
+
+def _check_head(model: Any, parts: PartNames) -> None:
+    """Check that the head needs only the output of the layer below it."""
+    x = _test_activations(model)
+    if shell_of(model, parts, "")(inputs_embeds=x, use_cache=False).logits.shape != x.shape:
+        raise InseparableBlocks
+
+
+def _test_activations(model: Any) -> torch.Tensor:
+    """Return arbitrary hidden states of three tokens, (1, 3, width), to try a cut of the model with."""
+    width = model.get_output_embeddings().weight.shape[1]
+    return torch.linspace(-2, 2, 3 * width).view(1, 3, -1)
+
+
+def _part_names_of(model: Any) -> PartNames:
+    """Find the names of a model's embeddings, blocks, final norm and head; raise InseparableBlocks if that fails."""
+    token = model.get_input_embeddings()
+    head = model.get_output_embeddings()
+    names = {id(module): name for name, module in model.named_modules()}
+    lists = [
+        (trunk, key)
+        for trunk, module in model.named_modules()
+        for key, child in module.named_children()
+        if isinstance(child, nn.ModuleList)
+        and len(child) == model.config.num_hidden_layers
+        and token in module.modules()
+    ]
+    if len(lists) != 1 or head is None:
+        raise InseparableBlocks
+    trunk, key = lists[0]
+    if _has_other_weights(model, trunk, names[id(head)]):
+        raise InseparableBlocks
+    children = list(model.get_submodule(trunk).named_children())
+    blocks_position = [name for name, _ in children].index(key)
+
+    def names_with_parameters(part: Sequence[tuple[str, nn.Module]]) -> tuple[str, ...]:
+        modules = [(name, child) for name, child in part if child is not token]
+        return tuple(f"{trunk}.{name}" for name, child in modules if next(child.parameters(), None) is not None)
+
+    return PartNames(
+        trunk=trunk,
+        token=names[id(token)],
+        before_blocks=names_with_parameters(children[:blocks_position]),
+        dropouts=tuple(f"{trunk}.{name}" for name, child in children if isinstance(child, nn.Dropout)),
+        blocks=tuple(f"{trunk}.{key}.{number}" for number in range(model.config.num_hidden_layers)),
+        after_blocks=names_with_parameters(children[blocks_position + 1 :]),
+        head=names[id(head)],
+    )
+
+
+def _trunk_and_head(model: Any) -> PartNames:
+    """Name the parts for a cut into only two layers, the head and all the rest, for blocks that can't be separated."""
+    names = {id(module): name for name, module in model.named_modules()}
+    trunk = model.base_model_prefix
+    head = names.get(id(model.get_output_embeddings()), "")
+    if not head or _has_other_weights(model, trunk, head):
+        raise InseparableBlocks
+    token = names[id(model.get_input_embeddings())]
+    return PartNames(trunk=trunk, token=token, before_blocks=(), dropouts=(), blocks=(), after_blocks=(), head=head)
+
+
+def _has_other_weights(model: nn.Module, trunk: str, head: str) -> bool:
+    """Return whether a model has weights outside trunk and head, such as those for images; they would be lost."""
+    return any(not name.startswith((f"{trunk}.", f"{head}.")) for name, _ in model.named_parameters())

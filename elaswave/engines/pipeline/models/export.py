@@ -1,0 +1,101 @@
+"""Write a checkpoint of a model of `transformers` as the folder that `save_pretrained` would write, with tokenizer."""
+
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from elaswave.base.bundled import path_or_bundled
+from elaswave.base.log import log
+from elaswave.config import Model
+from elaswave.engines.pipeline.models import hub
+from elaswave.engines.pipeline.models.huggingface import import_transformers, weight_files_of
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.export import read_parameters
+from elaswave.state.checkpoint.manifests import Manifest, read_manifest
+from elaswave.state.checkpoint.tensors import read_buffers
+
+
+def export_pretrained(folder: Path, target: Path) -> Manifest:
+    """Write the checkpoint in `folder` to `target` as `save_pretrained` would, and return the checkpoint's manifest.
+
+    Raises ConfigError if the checkpoint is of another kind of model, or if the model's folder is gone.
+    """
+    manifest = read_manifest(folder)
+    if manifest.model:
+        source = manifest.model["source"]
+        model, saved = _described_model(manifest.model)
+    elif manifest.setting("model", "name") == "transformers":
+        named = Model(path=manifest.setting("model", "path"), revision=manifest.setting("model", "revision"))
+        model = saved = _named_model(named)
+        source = str(hub.folder_of(named))
+    else:
+        why = "remove it: the checkpoint is not of a model of transformers that was trained on pipeline stages"
+        raise ConfigError("--transformers", str(folder), why)
+    state = model.state_dict(keep_vars=True)
+    if others := [name for name, shape in manifest.shapes.items() if name not in state or state[name].shape != shape]:
+        raise ConfigError("--transformers", str(folder), f"{others[0]} does not fit the model of {source}")
+    model.load_state_dict(read_parameters(folder), strict=False)
+    if manifest.model:
+        trained = {id(state[name]) for name in manifest.shapes}
+        read_buffers(folder, {name: value for name, value in state.items() if id(value) not in trained})
+    target.mkdir(parents=True, exist_ok=True)
+    saved.save_pretrained(target)
+    file = manifest.setting("data", "tokenizer")
+    tokenizer = _tokenizer(source, "" if manifest.model or file == manifest.setting("model", "path") else file)
+    if tokenizer is None:
+        log.warning(f"no tokenizer was found with the model {source!r}; save yours into {target}")
+    else:
+        tokenizer.save_pretrained(target)
+    return manifest
+
+
+def _described_model(description: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Build the model of a `LoadedLM.description` without values, and return it with the object to save.
+
+    That object is the model itself, or PEFT's model around it.
+    """
+    transformers = import_transformers()
+    config = transformers.AutoConfig.for_model(**description["config"])
+    config.name_or_path = description["source"]
+    model = saved = _empty_model(config)
+    if description["generation"]:
+        model.generation_config = transformers.GenerationConfig.from_dict(dict(description["generation"]))
+    for name, settings in description["adapters"].items():
+        peft = import_module("peft")
+        adapter = peft.PeftConfig.from_peft_type(**settings)
+        if saved is model:
+            saved = peft.get_peft_model(model, adapter, name)
+        else:
+            saved.add_adapter(name, adapter)
+    return model, saved
+
+
+def _named_model(named: Model) -> Any:
+    """Load the model of a config with its initial weights, if any: checkpoints of such a model lack its buffers."""
+    transformers = import_transformers()
+    if not named.revision and not (path_or_bundled(named.path) / hub.CONFIG_FILE).is_file():
+        raise ConfigError("model.path", named.path, "has no config.json; export in the folder where the job started")
+    folder = hub.folder_of(named)
+    hub.fetch_exported_files(named)
+    if weight_files_of(named):
+        return transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, local_files_only=True)
+    return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(folder)).float()
+
+
+def _empty_model(config: Any) -> Any:
+    with import_module("transformers.initialization").no_init_weights():
+        model = import_transformers().AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    model.tie_weights()
+    return model
+
+
+def _tokenizer(source: str, file: str) -> Any:
+    """Load the tokenizer of `data.tokenizer`, or else the one that came with the model; None if there is neither."""
+    transformers = import_transformers()
+    if file and Path(file).resolve().parent != Path(source).resolve():
+        return transformers.PreTrainedTokenizerFast(tokenizer_file=file) if Path(file).is_file() else None
+    names = hub.fetch_exported_files(Model(path=source)) if source else ()
+    return transformers.AutoTokenizer.from_pretrained(source) if set(names) & set(hub.TOKENIZER_FILES) else None

@@ -1,0 +1,147 @@
+"""Estimate the memory that each worker of a plan needs at the peak of a step on CPUs (pure).
+
+With float32 and AdamW, these are the bytes per parameter, and their places with GPUs:
+
+- Weights: 4 on each worker that has the layer, on the device and on the host.
+- Exact gradient sums: 8 on each such worker, on the device. A tied embedding has weights and sums in both the first and
+  the last stage.
+- Optimizer shards: 24, on the device and on the host. These are two versions, so that a step can be rolled back.
+- Each snapshot: 28, for two versions on the host and the last gradient on the device; 16 with `snapshot.mode=gradient`.
+- A copy for checkpoints that are written during the training: 12, on the host.
+- Activations, and gradients that are not summed yet: by the schedule, on the device. They are counted for language
+  models whose shapes don't depend on the data; otherwise `plan` says that they are missing.
+
+A standby that takes a failed worker's place at once causes no peak. The planner gives a GPU only as many layers as fit;
+`planner.layers_gib` sets a lower limit.
+
+With `snapshot.mode = "gradient"`, the holders repeat the optimizer's step in place, and only a quarter of the bytes
+travel. With GPUs that moves the optimizer to the host, where it also runs if its results on the device depend on the
+sharding.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import NamedTuple
+
+from elaswave.config import Config, Numerics, Precision, SnapshotMode
+from elaswave.core.profile import Profile
+from elaswave.engines.pipeline.planner.plan import Plan
+from elaswave.engines.pipeline.planner.timetable import Op
+
+FLOAT_BYTES = 4
+EXACT_SUM_BYTES = 8
+
+
+class LayerMemory(NamedTuple):
+    """The bytes that a layer needs beside its trained weights, for one micro-batch."""
+
+    buffers: int = 0  # they include frozen weights
+    saved: int = 0  # from the forward pass to the backward pass
+    output: int = 0
+    gradients: int = 0  # of weights, which autograd returns together; those of linear layers are summed one by one
+    scratch: int = 0  # only while this layer's backward pass runs
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Footprint:
+    """The sizes of a model and its optimizer, which are the same in every plan."""
+
+    profile: Profile
+    layers: tuple[LayerMemory, ...]
+    state_bytes: int  # of a parameter's master weight and optimizer state
+
+    @property
+    def has_activations(self) -> bool:
+        return any(layer.saved for layer in self.layers)
+
+
+class WorkerMemory(NamedTuple):
+    """The bytes of one worker, by purpose."""
+
+    weights: int
+    sums: int
+    shard: int
+    snapshots: int
+    passes: int
+    checkpoint: int
+
+
+def weight_bytes(config: Config) -> int:
+    return FLOAT_BYTES if config.training.precision is Precision.FP32 else FLOAT_BYTES // 2
+
+
+def memory_of(
+    config: Config, footprint: Footprint, plan: Plan, ops: Sequence[Sequence[Op]] = ()
+) -> dict[str, WorkerMemory]:
+    """Count the bytes of each member, by worker id; activations only if `ops` has each one's passes in a step."""
+    layout = plan.shard_layout(footprint.profile.unit_elements, config.parallelism.zero_layout)
+    held = Counter[int]()
+    in_master = Counter[int]()  # the only member of a bucket computes with its master weights
+    for bucket in plan.buckets:
+        elements = sum(footprint.profile.unit_elements[unit] for unit in bucket.units)
+        held.update(dict.fromkeys(bucket.members, elements))
+        if len(bucket.members) == 1 and config.training.precision is Precision.FP32:
+            in_master[bucket.members[0]] += elements
+    copied = Counter[int]()
+    for shard, members in enumerate(plan.holders(config.snapshot.copies)):
+        copied.update(dict.fromkeys(members, layout.size(shard)))
+    sum_bytes = FLOAT_BYTES if config.training.numerics is Numerics.FAST else EXACT_SUM_BYTES
+    saves_meanwhile = 0 < config.checkpoint.every_steps < config.training.steps
+    recomputes = config.training.activation_checkpointing
+    workers = {}
+    for member, layers in enumerate(plan.layers):
+        shard_size = layout.size(member)
+        buffers = sum(footprint.layers[layer].buffers for layer in layers)
+        passes = _peak_of_passes(footprint.layers, ops[member] if ops else (), recomputes)
+        workers[plan.worker_ids[member]] = WorkerMemory(
+            weights=(held[member] - in_master[member]) * weight_bytes(config) + buffers,
+            sums=held[member] * sum_bytes,
+            shard=2 * shard_size * footprint.state_bytes,  # the committed version and the next
+            snapshots=copied[member] * _snapshot_bytes(config, footprint),
+            passes=max(passes, shard_size * FLOAT_BYTES),  # the reduced gradient follows them
+            checkpoint=shard_size * footprint.state_bytes if saves_meanwhile else 0,
+        )
+    return workers
+
+
+def _snapshot_bytes(config: Config, footprint: Footprint) -> int:
+    """Return the bytes of a snapshot for each element: its versions, and the last gradient."""
+    return (1 if config.snapshot.mode is SnapshotMode.GRADIENT else 2) * footprint.state_bytes + FLOAT_BYTES
+
+
+def peak_of_join(
+    config: Config, footprint: Footprint, before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory]
+) -> int:
+    """Return the most that the workers in `after` need together, from their join with those in `before` on.
+
+    Until the state has arrived, they have one version of it in the old layout, and one in the new.
+    """
+    staying = [before[worker_id] for worker_id in after.keys() & before.keys()]
+    one_version = footprint.state_bytes / _snapshot_bytes(config, footprint)
+    both_layouts = sum(memory.shard / 2 + memory.snapshots * one_version for memory in (*staying, *after.values()))
+    settled = sum(memory.shard + memory.snapshots for memory in after.values())
+    return sum(map(sum, after.values())) + max(0, round(both_layouts) - settled)
+
+
+def _peak_of_passes(layers: Sequence[LayerMemory], ops: Sequence[Op], recomputes: bool) -> int:
+    """Follow a worker's operations, and return the most that activations and unsummed gradients take at once."""
+
+    @cache
+    def bytes_of_leg(start: int, stop: int) -> LayerMemory:
+        leg = layers[start:stop]
+        return LayerMemory(
+            saved=sum(layer.output if recomputes else layer.saved for layer in leg),
+            gradients=sum(layer.gradients for layer in leg),
+            scratch=max(layer.scratch + (layer.saved if recomputes else 0) for layer in leg),
+        )
+
+    now = 0
+    peak = 0
+    for op in ops:
+        leg = bytes_of_leg(op.start, op.stop)
+        # Forward (F) saves activations, the inputs' backward (I) adds gradients, and the weights' (W) frees both.
+        now += {"F": leg.saved, "I": leg.gradients, "W": -leg.saved - leg.gradients}[op.kind]
+        peak = max(peak, now + leg.scratch)
+    return peak

@@ -1,0 +1,464 @@
+"""Make a plan from an agreed view: a pure function, which chooses the division of work with the shortest step."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from functools import lru_cache
+from itertools import accumulate, chain, pairwise, product, repeat
+
+from elaswave.base.formatting import number_ranges
+from elaswave.base.plugins import Registry
+from elaswave.base.topology import View, absent_from, failure_domains
+from elaswave.config import Config, Parallelism, Schedule
+from elaswave.core.profile import SINGLE_LAYER, Profile
+from elaswave.engines.pipeline.planner import microbatch_resharding
+from elaswave.engines.pipeline.planner.microbatch_resharding import Groups, assign, pass_costs, route
+from elaswave.engines.pipeline.planner.plan import (
+    NO_MEMORY_LIMIT,
+    PASSES,
+    MemoryLimit,
+    Plan,
+    Task,
+    buckets,
+    by_team,
+    cut,
+    fluid_cuts,
+    memory_limit_of,
+    prefix_sums,
+)
+from elaswave.engines.pipeline.planner.timetable import end_of, step_time_function, timetable
+from elaswave.errors import ConfigError
+
+LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
+WORTH_MOVING = 0.995  # workers move to another replica only if the step then takes less than this share of its duration
+EXCHANGES_MAX = 2  # how many single micro-batches move from the last team to the first one
+SHAPES_KEPT = 256
+TEAMS_SHOWN_MAX = 8  # in the reason of a plan
+VARIANTS_SHOWN_MAX = 3
+
+Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of layers
+
+
+class CutKind(IntEnum):
+    """The ways in which a team can cut its layers into stages."""
+
+    WHOLE = 0  # whole layers, in proportion to the members of each stage
+    EARLY = 1  # the same, but allowing for the time in which the pipeline fills and drains
+    FLUID = 2  # fractions of layers: cuts differ per micro-batch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Division:
+    """The tasks of a step, and the members that compute them; `layers` are per team and stage."""
+
+    teams: tuple[Groups, ...]
+    layers: tuple[Groups, ...]
+    tasks: tuple[Task, ...]
+    speeds: tuple[float, ...] = ()  # see `Plan.speeds`
+
+
+@lru_cache(maxsize=SHAPES_KEPT)
+def cuts_of(
+    capacities: tuple[float, ...],
+    count: int,
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    kind: CutKind,
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
+) -> Cuts:
+    """Return the cut, the bounds of the stages' layers, for each of a team's `count` micro-batches.
+
+    Stages get layers in proportion to their `capacities`. There is at least one cut, even if `count` is 0. Memory is
+    not checked for fractional cuts.
+    """
+    chunks = capacities * parallel.virtual_stages
+    count = max(count, 1)
+    if kind is CutKind.FLUID:
+        return fluid_cuts(costs, chunks, count)
+    # A stage waits for the layers before it while the pipeline fills, and without a split backward also while it
+    # drains.
+    delaying_passes = 1 if parallel.schedule is Schedule.SPLIT else 2
+    delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
+    limit = memory_limit.limit_bytes / parallel.virtual_stages
+    bounds = cut(
+        costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
+    )
+    return (bounds,) * count
+
+
+def _layers_by_stage(cuts: Cuts, num_stages: int) -> Groups:
+    """Return the layers that each stage must hold: all that it computes in any of these cuts."""
+    layers_by_stage: list[set[int]] = [set() for _ in range(num_stages)]
+    for bounds in set(cuts):
+        for chunk, (start, stop) in enumerate(pairwise(bounds)):
+            layers_by_stage[chunk % num_stages].update(range(start, stop))
+    return tuple(tuple(sorted(layers)) for layers in layers_by_stage)
+
+
+@lru_cache(maxsize=SHAPES_KEPT)
+def _best_cut(
+    sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], memory_limit: MemoryLimit
+) -> tuple[float, CutKind]:
+    """Return when a team finishes `count` micro-batches with its fastest kind of cut, and that kind.
+
+    `sizes` has the number of members at each stage. The time is infinite if no cut fits.
+    """
+    candidates = [(math.inf, CutKind.WHOLE)]
+    stages = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
+    for kind in CutKind if count else ():
+        try:
+            cuts = cuts_of(sizes, count, parallel, costs, kind, memory_limit)
+        except ConfigError:
+            continue
+        layers = _layers_by_stage(cuts, len(sizes))
+        if all(layers) and memory_limit.holds(layers):  # a share below one layer may leave a stage without any
+            tasks = route(cuts, stages, costs)
+            candidates.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
+    return min(candidates) if count else (0.0, CutKind.WHOLE)
+
+
+def divide(
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    ranks: Sequence[int],
+    num_micro_batches: int,
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
+) -> Division:
+    """Return the division of the work that gives the shortest step, for members of equal speed."""
+    single_team = microbatch_resharding.one_team(ranks, parallel.stages)
+    if not parallel.fluid:
+        return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
+
+    def best_cut(team: Groups, count: int) -> tuple[float, CutKind]:
+        return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
+
+    is_too_large = num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX
+    # Each grouping into teams wins only if its time is below the best one so far times its factor.
+    candidates = [
+        (microbatch_resharding.replica_teams(ranks, parallel.stages), 1.0),
+        *((teams, WORTH_MOVING) for teams in microbatch_resharding.lending_teams(ranks, parallel.stages)),
+        (single_team, 1.0),
+    ]
+    chosen = None
+    best_end = math.inf
+    for teams, share_to_beat in candidates:
+        if teams == single_team and is_too_large and chosen is not None:
+            continue
+        shares, end = _shares(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
+        if end < best_end * share_to_beat:
+            chosen = (teams, shares)
+            best_end = end
+    if chosen is None:
+        raise ConfigError("limits", memory_limit.limit_bytes, "the layers fit in no cut")
+    teams, shares = chosen
+    kinds = [best_cut(team, count)[1] for team, count in zip(teams, shares, strict=True)]
+    return _make_division(parallel, costs, teams, shares, kinds, memory_limit)
+
+
+def _shares(
+    teams: Sequence[Groups], num_micro_batches: int, end_of_team: Callable[[Groups, int], float]
+) -> tuple[tuple[int, ...], float]:
+    """Share the micro-batches between teams; return each team's number, and the time when the last finishes.
+
+    Shares start in proportion to the teams' sizes. `end_of_team` predicts a team's time for a number of them.
+    """
+    shares = list(
+        microbatch_resharding.team_shares(
+            num_micro_batches, [1 / microbatch_resharding.team_size(team) for team in teams]
+        )
+    )
+    ends = [end_of_team(team, count) for team, count in zip(teams, shares, strict=True)]
+    for _ in range(EXCHANGES_MAX):
+        latest = ends.index(max(ends))
+        earliest = ends.index(min(ends))
+        changed = {latest: shares[latest] - 1, earliest: shares[earliest] + 1}
+        new_ends = {team: end_of_team(teams[team], count) for team, count in changed.items()}
+        if latest == earliest or max(new_ends.values()) >= ends[latest]:
+            break
+        for team, count in changed.items():
+            shares[team] = count
+            ends[team] = new_ends[team]
+    return tuple(shares), max(ends)
+
+
+def _make_division(
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    teams: tuple[Groups, ...],
+    shares: Sequence[int],
+    kinds: Sequence[CutKind],
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
+    weights: Sequence[float] | None = None,
+    speeds: Sequence[float] | None = None,
+) -> Division:
+    """Cut the layers of each team, and assign its share of the micro-batches to its members.
+
+    Stages get layers in proportion to their members, or to the sums of their `weights`.
+    """
+    all_layers = ((0, len(costs)),)
+    tasks = list[Task]()
+    layers = list[Groups]()
+    for team, ids, kind in zip(teams, microbatch_resharding.deal_ids(shares), kinds, strict=True):
+        capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
+        cuts = cuts_of(capacities, len(ids), parallel, costs, kind, memory_limit)
+        layers.append(_layers_by_stage(cuts, len(team)))
+        paths = [microbatch_resharding.path_through(bounds, len(team)) for bounds in cuts]
+        tasks += assign(zip(ids, paths, repeat(all_layers)), team, costs, speeds)
+    tasks.sort(key=lambda task: task.micro_batch)
+    return Division(teams=teams, layers=tuple(layers), tasks=tuple(tasks))
+
+
+# A slow member has less capacity: either its stage gets fewer layers, or it gets fewer micro-batches of its stage.
+# Each step is simulated to find out which is better, and how to cut the layers.
+
+UNEVEN_LEGS_SIMULATED_MAX = 2048  # larger steps are compared by the work of the busiest member
+
+
+def divide_unevenly(
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    ranks: Sequence[int],
+    num_micro_batches: int,
+    speeds: Sequence[float],
+    message: float,
+    memory_limit: MemoryLimit,
+) -> Division:
+    """Try several divisions for members of different speeds, and return the one with the shortest step.
+
+    Considering speeds never makes a step longer.
+    """
+    candidates = [divide(parallel, costs, ranks, num_micro_batches, memory_limit)]
+    team_choices = [microbatch_resharding.one_team(ranks, parallel.stages)]
+    variants = [(None, CutKind.WHOLE), (speeds, CutKind.WHOLE)]
+    if parallel.fluid:
+        team_choices = [microbatch_resharding.replica_teams(ranks, parallel.stages), *team_choices]
+        variants.append((speeds, CutKind.FLUID))
+    for teams in team_choices:
+        for shares, (weights, kind) in product(_uneven_shares(teams, num_micro_batches, speeds), variants):
+            division = _make_division(
+                parallel, costs, teams, shares, [kind] * len(teams), NO_MEMORY_LIMIT, weights, speeds
+            )
+            fits_memory = all(map(memory_limit.holds, division.layers))
+            if _gives_layers_to_all(division) and fits_memory and division not in candidates:
+                candidates.append(division)
+
+    def step_end(division: Division) -> float:
+        return _step_end(parallel, costs, division.teams, division.tasks, division.speeds, speeds, message)
+
+    # the order of operations is greedy, so now and then it is better without regard to speeds
+    orders = ((), tuple(speeds))
+    return min((replace(division, speeds=order) for division in candidates for order in orders), key=step_end)
+
+
+def _uneven_shares(teams: Sequence[Groups], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
+    """Return the ways to try for sharing the micro-batches between teams with members of different speeds.
+
+    One goes by the members' speeds, and one by their squares, as a straggler also widens pipeline bubbles.
+    """
+    paces = ([1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2))
+    return sorted({microbatch_resharding.team_shares(num_micro_batches, team_paces) for team_paces in paces})
+
+
+def _gives_layers_to_all(division: Division) -> bool:
+    """Return whether exactly the stages that have members have layers."""
+    has_members = [bool(members) for team in division.teams for members in team]
+    has_layers = [bool(layers) for team_layers in division.layers for layers in team_layers]
+    return has_members == has_layers
+
+
+def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdowns: Mapping[str, float]) -> float:
+    """Return how long a step of a plan takes, in units of the costs, with these `slowdowns` by worker id."""
+    speeds = [1 / slowdowns.get(worker_id, 1.0) for worker_id in plan.worker_ids]
+    return _step_end(parallel, costs, plan.stages_by_team(), plan.tasks, plan.speeds, speeds, plan.message)
+
+
+def _step_end(
+    parallel: Parallelism,
+    costs: Sequence[float],
+    teams: Sequence[Groups],
+    tasks: Sequence[Task],
+    planned_speeds: Sequence[float],
+    speeds: Sequence[float],
+    message: float,
+) -> float:
+    """Return when the last team finishes; for a step too large to simulate, the work of the busiest member.
+
+    Operations are ordered for the `planned_speeds`, and computed at `speeds`.
+    """
+    if sum(len(task.legs) for task in tasks) > UNEVEN_LEGS_SIMULATED_MAX:
+        return _work_of_busiest(tasks, costs, speeds)
+    team_of = {member: number for number, team in enumerate(teams) for stage in team for member in stage}
+    slowdowns = [1 / speed for speed in speeds]
+    ends = [0.0]
+    for stages, team_tasks in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
+        table = timetable(
+            team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages, planned_speeds
+        )
+        ends.append(step_time_function(table, team_tasks, costs, message)(slowdowns))
+    return max(ends)
+
+
+def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
+    """Return the longest time that any member computes for these tasks, without waiting for others."""
+    cost_below = prefix_sums(costs)
+    loads = [0.0] * len(speeds)
+    for task in tasks:
+        for leg in task.legs:
+            loads[leg.member] += sum(pass_costs(leg.start, leg.stop, task.missing, cost_below))
+    return max(load / speed for load, speed in zip(loads, speeds, strict=True))
+
+
+def make_plan(
+    config: Config,
+    previous: View | None,
+    view: View,
+    profile: Profile = SINGLE_LAYER,
+    slowdowns: Mapping[str, float] | None = None,
+) -> Plan:
+    """Re-plan the job for the members of `view`; `slowdowns`, by worker id, must be equal on every worker.
+
+    A member belongs to the stage of its rank. The previous view only changes the plan's `reason`, so members that have
+    just joined make the same plan.
+    """
+    parallel = config.parallelism
+    check_stages(parallel, profile.num_layers)
+    ranks = view.ranks()
+    slow = {worker_id: factor for worker_id, factor in (slowdowns or {}).items() if worker_id in view.worker_ids()}
+    speeds = [1 / slow.get(worker_id, 1.0) for worker_id in view.worker_ids()] if slow else []
+    division = _divide(config, profile, ranks, speeds)
+    stages = tuple(
+        tuple(sorted(member for team in division.teams for member in team[stage])) for stage in range(parallel.stages)
+    )
+    layers: list[tuple[int, ...]] = [()] * len(ranks)
+    for team, team_layers in zip(division.teams, division.layers, strict=True):
+        for members, stage_layers in zip(team, team_layers, strict=True):
+            for member in members:
+                layers[member] = stage_layers
+    return Plan(
+        epoch=view.epoch,
+        worker_ids=view.worker_ids(),
+        domains=failure_domains(view.members),
+        stages=stages,
+        teams=tuple(tuple(sorted(member for members in team for member in members)) for team in division.teams),
+        layers=tuple(layers),
+        buckets=buckets(profile, layers),
+        tasks=division.tasks,
+        reason=describe_changes(previous, view) + _describe_work(division, stages, layers) + _describe_slow(view, slow),
+        message=profile.message,
+        speeds=division.speeds,
+    )
+
+
+def _divide(config: Config, profile: Profile, ranks: Sequence[int], speeds: Sequence[float]) -> Division:
+    """Divide the work within the memory limit; raise ConfigError with a remedy if the layers don't fit."""
+    limits = (config.planner.layers_gib, profile.limit_gib)
+    limit_gib = min(filter(None, limits), default=0.0)
+    memory_limit = memory_limit_of(profile, limit_gib)
+    arguments = (config.parallelism, profile.costs, ranks, config.micro_batches)
+    try:
+        return (
+            divide_unevenly(*arguments, speeds, profile.message, memory_limit)
+            if speeds
+            else divide(*arguments, memory_limit)
+        )
+    except ConfigError as error:
+        if not limit_gib:
+            raise
+        who = f"{len(ranks)} workers in {config.parallelism.stages} stages"
+        why = f"layers of {sum(memory_limit.layer_bytes) / 2**30:.3g} GiB do not fit {who}; use more of them, and"
+        why += " let the job wait for so many by elasticity.min_workers"
+        if limit_gib != config.planner.layers_gib:
+            why += f"; a device has room for {limit_gib:.3g} GiB of layers at most"
+            raise ConfigError("parallelism.stages", config.parallelism.stages, why) from error
+        raise ConfigError("planner.layers_gib", limit_gib, why) from error
+
+
+def check_stages(parallel: Parallelism, num_layers: int) -> None:
+    """Raise ConfigError if the model has too few layers to give one to every stage and virtual stage."""
+    chunks = parallel.stages * parallel.virtual_stages
+    if chunks > num_layers:
+        pieces = f" of {parallel.virtual_stages} pieces" if parallel.virtual_stages > 1 else ""
+        stages_max = num_layers // parallel.virtual_stages or 1
+        why = f"the model has {num_layers} layers; use at most {stages_max} stages{pieces}"
+        raise ConfigError("parallelism.stages", parallel.stages, why)
+
+
+def describe_changes(previous: View | None, view: View) -> str:
+    """Say which ranks were lost, added or replaced since the previous view, as the start of a plan's reason."""
+    if previous is None:
+        return ""
+    lost_ranks = [member.rank for member in absent_from(previous, view)]
+    joined_ranks = [member.rank for member in absent_from(view, previous)]
+    changes = [f"another worker as rank {rank}" for rank in lost_ranks if rank in joined_ranks]
+    changes += [f"without rank {rank}" for rank in lost_ranks if rank not in joined_ranks]
+    changes += [f"with rank {rank}" for rank in joined_ranks if rank not in lost_ranks]
+    return f"{', '.join(changes) or 'same members'}: "
+
+
+def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
+    """Say how workers, layers and micro-batches are divided among the stages, for a plan's reason."""
+    num_tasks = len(division.tasks)
+    counts = _micro_batch_counts(division.tasks, len(layers))
+    each = f"{min(counts)} each" if min(counts) == max(counts) else f"{min(counts)}-{max(counts)} each"
+    if len(stages) == 1:
+        return f"{num_tasks} micro-batches over {len(layers)} workers ({each})"
+    workers = "+".join(str(len(members)) for members in stages)
+    cuts = " | ".join(_describe_layers({layers[member] for member in members}) for members in stages)
+    sizes = sorted(map(microbatch_resharding.team_size, division.teams), reverse=True)
+    are_teams_shown = len(set(sizes)) > 1 and len(sizes) <= TEAMS_SHOWN_MAX
+    teams = f" in teams of {'+'.join(map(str, sizes))}" if are_teams_shown else ""
+    return f"stages of {workers} workers{teams}, layers {cuts}, {num_tasks} micro-batches ({each})"
+
+
+def _describe_layers(variants: Collection[tuple[int, ...]]) -> str:
+    """Describe the layers of a stage, which may differ between teams."""
+    if len(variants) > VARIANTS_SHOWN_MAX:
+        return f"{len(variants)} ways"
+    return "; ".join(map(number_ranges, sorted(variants))) or "none"
+
+
+def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
+    slow = [
+        f"; rank {member.rank} computes {slowdowns[member.worker_id]:.3g}x slower than its peers"
+        for member in view.members
+        if member.worker_id in slowdowns
+    ]
+    return "".join(slow[:3]) + (f"; and {len(slow) - 3} more" if len(slow) > 3 else "")
+
+
+def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
+    """Return the number of micro-batches of each member.
+
+    Tasks that share their legs are counted together, as a large plan has few different ones.
+    """
+    counts = [0] * num_members
+    legs_by_identity = {id(task.legs): task.legs for task in tasks}
+    for identity, count in Counter(id(task.legs) for task in tasks).items():
+        for member in {leg.member for leg in legs_by_identity[identity]}:
+            counts[member] += count
+    return counts
+
+
+Planner = Callable[[Config, View | None, View, Profile], Plan]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """A way to plan how a job continues after its workers have changed."""
+
+    make_plan: Planner
+    schedule: Schedule | None = None  # that of the policy's authors; None: the job's own
+    staggered: bool = False  # each stage steps, and begins the next step, without waiting for the others
+
+    def config(self, config: Config) -> Config:
+        """Return the config with this policy's own pipeline schedule, if it has one."""
+        if self.schedule is None:
+            return config
+        parallel = config.parallelism.model_copy(update={"schedule": self.schedule})
+        return config.model_copy(update={"parallelism": parallel})
+
+
+POLICIES: Mapping[str, Policy] = Registry("planner.policy", {"elaswave": Policy(make_plan=make_plan)})
+"""All policies that a job can use and that benchmarks compare."""

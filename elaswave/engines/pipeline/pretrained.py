@@ -1,0 +1,203 @@
+"""A causal language model of `transformers` that the script has loaded, also with adapters of PEFT, and its batches.
+
+Its layers share their parameters with the script's model. Frozen weights are constants of the layers, like buffers:
+every worker has loaded them, so they need no optimizer state, no snapshots, and no transfer in a recovery.
+
+The model is converted to float32 on the host. Its layers must reproduce its logits and loss on a test input, or
+`job.pipeline` raises an error. Blocks that can't be separated, as Bloom's, become one layer. Checkpoints contain the
+frozen weights.
+
+A sample is a dict with these keys; other keys raise an error:
+
+- `input_ids`, of any length. Micro-batches are padded on the right, unless `collate=` is a data collator.
+- `labels`, not shifted; -100 is ignored. By default they are `input_ids`.
+- `attention_mask`, optional.
+- `position_ids`, optional. Without a mask they keep packed documents apart, as transformers does with
+  `use_cache=False`.
+
+With `output_router_logits=True`, the load-balancing loss of a micro-batch covers the routers of all stages, and
+micro-batches are weighted by their number of labels. The last layer then returns `(logits, that loss)`.
+"""
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch.nn import functional
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import default_collate
+
+from elaswave.base.log import log
+from elaswave.engines.pipeline.data.torch_dataset import Collate
+from elaswave.engines.pipeline.execution.experts import biases_of
+from elaswave.engines.pipeline.execution.module_copies import ListedLayer, copy_of, model_error
+from elaswave.engines.pipeline.models.build import frozen_to_buffers
+from elaswave.engines.pipeline.models.cutting import (
+    IGNORED_LABEL,
+    MODEL_ERRORS,
+    ModuleLayer,
+    find_parts,
+    next_token_loss,
+    set_training,
+    shell_of,
+)
+from elaswave.errors import ConfigError
+from elaswave.launch.worker.arrival import starts_as_main
+
+PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGNORED_LABEL}
+"""The keys that a batch may have, each with the value that pads shorter samples."""
+PROBE_TOKENS = 8
+PROBE_TOLERANCE = 1e-4
+
+
+def is_of_transformers(model: object) -> bool:
+    """Return whether a model is one of transformers or PEFT that lists no layers itself."""
+    if hasattr(type(model), "layers"):
+        return False
+    return _is_instance(model, "transformers", "PreTrainedModel") or _is_instance(model, "peft", "PeftModel")
+
+
+def _is_instance(model: object, package: str, kind: str) -> bool:
+    """Return whether a model is of a package's class named `kind`, without importing that package."""
+    return package in sys.modules and isinstance(model, getattr(sys.modules[package], kind))
+
+
+class LoadedLM:
+    """The layers of the script's model, which is converted to float32 on the host.
+
+    Raises ConfigError unless the layers compute the model's logits for a probe, and with `checks_loss` its loss.
+    """
+
+    loss_sum = staticmethod(next_token_loss)
+
+    def __init__(self, model: Any, *, checks_loss: bool) -> None:
+        """Cut the script's model into layers, and check on a few tokens that they compute what the model does."""
+        self._model = model.get_base_model() if _is_instance(model, "peft", "PeftModel") else model
+        if getattr(self._model, "is_quantized", False):
+            raise model_error(
+                model, "is quantized; load it without quantization, or train it whole: docs/transformers.md"
+            )
+        if (dtype := self._model.dtype) is not torch.float32 and starts_as_main():
+            log.info(f"the model's weights were {dtype}; they are kept in float32, and computed in training.precision")
+        was_training = self._model.training
+        model.to("cpu", torch.float32).train()  # the layers keep the kernels of this mode
+        self._parts = find_parts(self._model, "model")
+        inside = set(self._model.parameters())
+        if outside := [name for name, parameter in model.named_parameters() if parameter not in inside]:
+            raise model_error(model, f"{outside[0]} belongs to no layer; use adapters inside the layers, such as LoRA")
+        tokens = torch.arange(2 * PROBE_TOKENS).view(2, -1) % self._model.config.get_text_config().vocab_size
+        # masks one token, as padding does
+        probe = {"input_ids": tokens, "attention_mask": (tokens.cumsum(1) > 0).long()}
+        # The model's first call installs the hooks that record its routers. The layers must be cut afterwards, or each
+        # of their copies would install more.
+        expected = _evaluate(model, probe | {"labels": tokens})
+        self._layers = [self._cut(name) for name in self._parts.layers]
+        model.train(was_training)
+        if not self._computes(probe, expected.logits, expected.loss if checks_loss else None):
+            why = (
+                "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
+            )
+            raise model_error(model, why)
+
+    def layers(self) -> list[ListedLayer]:
+        return self._layers
+
+    def description(self) -> dict[str, Any]:
+        """Return what `elaswave export` needs to build the model again, as JSON values."""
+        model = self._model
+        description = {
+            "source": model.name_or_path,
+            "config": model.config.to_dict(),
+            "generation": model.generation_config.to_diff_dict() if model.can_generate() else {},
+            "adapters": {name: config.to_dict() for name, config in getattr(model, "peft_config", {}).items()},
+        }
+        return json.loads(json.dumps(description, default=lambda x: sorted(x) if isinstance(x, set) else str(x)))
+
+    def _cut(self, name: str) -> ListedLayer:
+        """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
+        originals = {path: self._model.get_submodule(path) for path in self._parts.modules_of(name)}
+        copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
+        layer = ModuleLayer(shell_of(self._model, self._parts, name, copies), name, self._parts)
+        frozen_to_buffers(layer, excepted=biases_of(layer))
+        return ListedLayer(layer, name, list(originals.values()))
+
+    @torch.no_grad()
+    def _computes(self, probe: Mapping[str, torch.Tensor], logits: torch.Tensor, loss: torch.Tensor | None) -> bool:
+        """Return whether the layers compute these logits for the probe, and this loss if one is given."""
+        output: Any = probe
+        try:
+            for layer in self._layers:
+                output = layer.module.eval()(output)
+        except MODEL_ERRORS:
+            return False
+        is_close = partial(torch.allclose, rtol=PROBE_TOLERANCE, atol=PROBE_TOLERANCE)
+        if not is_close(output[0] if isinstance(output, tuple) else output, logits):
+            return False
+        targets = _shifted(probe["input_ids"])
+        return loss is None or is_close(next_token_loss(output, targets) / (targets != IGNORED_LABEL).sum(), loss)
+
+
+@torch.no_grad()
+def _evaluate(model: Any, batch: Mapping[str, torch.Tensor]) -> Any:
+    set_training(model, False)
+    try:
+        return model(**batch, use_cache=False)
+    except MODEL_ERRORS as error:
+        why = f"is no causal language model that takes input_ids, attention_mask and labels: {error}"
+        raise model_error(model, why) from error
+
+
+def token_collator(dataset: object, collate: Collate | None) -> Collate | None:
+    """Return a function that turns samples in the form of transformers into inputs and targets.
+
+    It collates by `collate`, by the data set's own method, or by padding. Returns None for plain rows of tokens.
+    """
+    if collate is None and hasattr(dataset, "sample"):  # rows of tokens, as a config names them
+        return None
+    return partial(_inputs_and_targets, collate or getattr(dataset, "collate", _pad))
+
+
+def _inputs_and_targets(collate: Collate, samples: list[Any]) -> Any:
+    """Collate samples, and split a transformers batch into its inputs and the next-token targets from its labels."""
+    batch = collate(samples)
+    if not isinstance(batch, Mapping):
+        return batch
+    _check_keys(batch)
+    inputs = dict(batch)
+    labels = inputs.pop("labels", None)
+    if labels is None:
+        labels = inputs["input_ids"]
+        if "attention_mask" in inputs:
+            labels = labels.masked_fill(inputs["attention_mask"] == 0, IGNORED_LABEL)
+    return inputs, _shifted(labels)
+
+
+def _shifted(labels: torch.Tensor) -> torch.Tensor:
+    """Return the targets for some labels: the target of each position is the label of the next one."""
+    return functional.pad(labels[:, 1:], (0, 1), value=IGNORED_LABEL)
+
+
+def _pad(samples: Sequence[Any]) -> Any:
+    """Collate samples by padding them on the right.
+
+    Packed samples get no mask, as transformers would then ignore where their documents begin.
+    """
+    if not isinstance(samples[0], Mapping):
+        return default_collate(list(samples))
+    _check_keys(samples[0])
+    rows = [{name: torch.as_tensor(value, dtype=torch.int64) for name, value in sample.items()} for sample in samples]
+    for row in rows:
+        mask = row.get("attention_mask", torch.ones_like(row["input_ids"]))
+        row.setdefault("labels", row["input_ids"].masked_fill(mask == 0, IGNORED_LABEL))
+        if "position_ids" not in row:
+            row["attention_mask"] = mask
+    return {name: pad_sequence([row[name] for row in rows], True, PADDING[name]) for name in rows[0]}
+
+
+def _check_keys(batch: Mapping[str, Any]) -> None:
+    if "input_ids" not in batch or batch.keys() - PADDING.keys():
+        why = f"needs input_ids, and may have {', '.join(list(PADDING)[1:])}; tokenize it, and remove other columns"
+        raise ConfigError("dataset", ", ".join(batch), why)

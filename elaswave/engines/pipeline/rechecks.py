@@ -1,0 +1,309 @@
+"""The checks for wrong results in a job of layers; `core.recheck` has the rules.
+
+Before a drawn step, several teams compute the same micro-batch, while the sums are still empty: so it needs no further
+memory. A team is a path through all stages; the only one computes the micro-batch twice. Digests are linear, so those
+of a team's members add up to the same, however the team divides the layers.
+
+Holders of copies that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the next
+comparison of the copies shows it.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from elaswave.communicator.group import Group
+from elaswave.config import SnapshotMode
+from elaswave.core.collective_backend import gather_json
+from elaswave.core.member import Member
+from elaswave.core.recheck.machine import describe_machine
+from elaswave.core.recheck.messages import Finding, Subject
+from elaswave.core.recheck.operations import OperationLog
+from elaswave.core.recheck.referee import Evidence, Referee, Ruling
+from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
+from elaswave.core.recheck.verdict import Cause, Verdict, outvoted_owner
+from elaswave.engines.pipeline.planner.plan import Task
+from elaswave.run.event_fields import RecheckFields
+from elaswave.run.events import StepPart
+from elaswave.state import states
+from elaswave.state.numerics.audit import SumAudit
+from elaswave.state.numerics.digests import combine, digest_of_all
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.engine import LayersEngine
+
+NEWCOMER = -1  # in place of the version of the rulings, in a worker that has not taken part yet
+
+
+class AllMembers:
+    """All members of the job, in the form in which the `Referee` needs its workers."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+
+    @property
+    def group(self) -> Group:
+        return self._member.world()
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        return tuple(self.group.members)
+
+    def gather(self, activity: str, value: Any) -> list[Any]:
+        """Gather a JSON value from every member. `activity` is unused: only a script's own loop compares it."""
+        return gather_json(self.group, value)
+
+
+class LayersRechecks:
+    """Checks a job of layers for wrong results, by computing micro-batches again and comparing sums and snapshots.
+
+    Attributes:
+        num_compared: the number of micro-batches that were compared before the present step.
+        standings: each member's `standing` in a recovery; `after_recovery` adopts the newest.
+    """
+
+    def __init__(self, engine: "LayersEngine") -> None:
+        self._engine = engine
+        self._member = engine.member
+        self._members = AllMembers(engine.member)
+        self.referee = Referee(engine.member)
+        self.num_compared = 0
+        self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
+        self.standings: Sequence[Any] = ()
+        self._last_digest: int | None = None  # the last committed state's digest; None after a recovery
+        self._audits_sums = False
+
+    @cached_property
+    def is_on(self) -> bool:
+        """Whether this job checks for wrong results by computing again, which needs exact numerics.
+
+        It stays true if the referee stops the checks later, so that new workers learn of that decision.
+        """
+        return self._member.is_exact and self.referee.checks_newcomers
+
+    def note_commit(self, digest: int) -> None:
+        """Remember the committed state's digest for the checks before the next step."""
+        self.num_compared = 0
+        self._last_digest = digest
+
+    def event_fields(self) -> RecheckFields:
+        return {"rechecked": self.num_compared} if self.num_compared else {}
+
+    # -- a recovery --------------------------------------------------------------------------------------------
+
+    def standing(self) -> list[Any]:
+        """Return what this worker knows of the referee's decisions on wrong results, as [version, decisions].
+
+        A recovery sends this with its other reports, so it costs no further message.
+        """
+        return [self._version, self.referee.rulings_so_far()]
+
+    def after_recovery(self, digest: int) -> None:
+        """Give all members the referee's newest decisions on wrong results; `digest` is the restored state's.
+
+        The next step's batches aren't checked, as members may still have gradient sums of it.
+        """
+        self._last_digest = None
+        self._audits_sums = False
+        if not self.is_on:
+            return
+        referee = self.referee
+        versions = [version for version, _ in self.standings]
+        newest = max(versions)
+        source = versions.index(newest)
+        if newest == NEWCOMER:  # all workers are new: the training begins
+            referee.begin_training(lambda: digest)
+        else:
+            referee.adopt_rulings(self.standings[source][1])
+        if min(versions) == NEWCOMER != newest:  # new workers join older ones
+            world = self._member.world()
+            state = states.broadcast(world, referee.state() if world.rank == source else None, source)
+            if self._version == NEWCOMER:
+                referee.join(state, is_late=True)
+            referee.force_next_step()
+        self._version = newest + 1
+
+    # -- batches -----------------------------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Run the checks that are due before a step, and decide whether its reduction is audited.
+
+        The gradient sums are left empty. Raises as `Referee.enforce` does. `referee.share` is the fraction of the work
+        that is checked.
+        """
+        digest = self._last_digest
+        self._last_digest = None
+        if digest is None or not self.is_on:
+            return
+        member = self._member
+        self._enforce(self.referee.rule_on_weights(self._members, digest) or self._check_batch())
+        is_shared = any(len(bucket.members) > 1 for bucket in self._engine.plan.buckets)
+        self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
+
+    def _enforce(self, ruling: Ruling | None) -> None:
+        """Carry out the referee's ruling on a wrong result, if any. Collective; raises as `Referee.enforce` does."""
+        if ruling is not None:
+            self._member.world().barrier()
+            self._version += 1
+            self.referee.enforce(self._members, ruling)
+
+    def _check_batch(self) -> Ruling | None:
+        """Detect faulty hardware by letting several pipelines compute one micro-batch, in randomly drawn steps.
+
+        Returns the referee's ruling if their gradients differ, and otherwise None.
+        """
+        member = self._member
+        referee = self.referee
+        seed = member.config.training.seed
+        step = member.step + 1
+        if not referee.checks_newcomers or (member.size == 1 and not referee.is_asked_for):
+            return None
+        is_forced = step in referee.docket.forced_steps
+        num_batches = member.config.micro_batches
+        if not (is_forced or is_drawn(seed, step, referee.share * num_batches)):  # a cheap first test
+            return None
+        tasks = self._task_of_each_team()
+        num_rounds = 2 if len(tasks) == 1 else 1  # a single pipeline is compared with itself
+        depth = max(len({leg.member for leg in task.legs}) for task in tasks)
+        # One micro-batch takes as long as `depth` of them in a full pipeline, and `share` is to bound the time.
+        chance = chance_of_check(referee.share / (depth * num_rounds), num_batches, len(tasks))
+        if not (is_forced or is_drawn(seed, step, chance)):
+            return None
+        number = drawn_batch(seed, step, num_batches)
+        tasks = [replace(task, micro_batch=number) for task in tasks]
+        rounds = [self._compute(tasks) for _ in range(num_rounds)]
+        if len({digest for digests in rounds for digest in digests}) == 1:
+            self.num_compared = len(tasks)
+            return None
+        finding = self._diagnose_mismatch(tasks, rounds)
+        return None if finding is None else referee.rule_on(self._members, finding, chance, steps_repeat=True)
+
+    def _diagnose_mismatch(self, tasks: Sequence[Task], earlier_rounds: Sequence[Sequence[int]]) -> Finding | None:
+        """Find out why pipelines got different gradients for one micro-batch, and return the referee's finding.
+
+        The tasks are computed three more times, the last with a log of operations. `earlier_rounds` has each pipeline's
+        digest from the rounds that showed the difference.
+        """
+        log = OperationLog()
+        rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
+        evidence = None
+        if (team := self._own_team(tasks)) is not None:
+            earlier = [digests[team] for digests in earlier_rounds]
+            *repeated, logged = (digests[team] for digests in rounds)
+            evidence = Evidence(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
+        is_shared = team is not None and len(tasks[team].legs) > 1
+        return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, may_have_other_causes=is_shared)
+
+    def _task_of_each_team(self) -> list[Task]:
+        """Return tasks that share no member, so that separate pipelines can compute the same micro-batch.
+
+        Each step begins the choice with another task, so that every member has its turn.
+        """
+        tasks = self._engine.plan.tasks
+        first = self._member.step % len(tasks)
+        chosen = list[Task]()
+        taken = set[int]()
+        for task in (*tasks[first:], *tasks[:first]):
+            members = {leg.member for leg in task.legs}
+            if taken.isdisjoint(members):
+                chosen.append(task)
+                taken |= members
+        return chosen
+
+    def _own_team(self, tasks: Sequence[Task]) -> int | None:
+        """Return the index of the task in which this worker computes some layers, or None."""
+        index = self._member.index
+        return next((team for team, task in enumerate(tasks) if any(leg.member == index for leg in task.legs)), None)
+
+    def _compute(self, tasks: Sequence[Task], log: OperationLog | None = None) -> list[int]:
+        """Have each team compute its task, and return the digest of each team's gradients."""
+        team = self._own_team(tasks)
+        own_digest = 0 if team is None else self._compute_own_legs(tasks[team], log)
+        rows = gather_json(self._member.world(), [team, own_digest])
+        return [combine(digest for of, digest in rows if of == team) for team in range(len(tasks))]
+
+    def _compute_own_legs(self, task: Task, log: OperationLog | None) -> int:
+        """Compute this worker's legs of a task, return the digest of their gradients, and clear the sums again."""
+        engine = self._engine
+        stage = engine.stage
+        gradients = stage.gradients
+        stage.meter.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
+        try:
+            with log.recording() if log else nullcontext():
+                engine.compute(engine.agenda_for((task,)), self._unrecorded_part)
+            by_unit = {}
+            for key, accumulator in gradients.sums.items():
+                for unit in key:
+                    span = gradients.buckets.of_unit(unit)
+                    by_unit[str(unit)] = accumulator.source[span.start : span.stop]
+            return digest_of_all(by_unit, self._member.mesh.read)
+        finally:
+            stage.drop_passes()
+            engine.open_step.begin(stage)
+
+    @contextmanager
+    def _unrecorded_part(self, part: StepPart, **_: Any) -> Iterator[None]:
+        """Report progress to the node, without marking a part of the step.
+
+        A check is not timed, traced or hit by injected faults.
+        """
+        self._member.liveness.note_point(self._member.step, part)
+        yield
+
+    # -- sums --------------------------------------------------------------------------------------------------
+
+    def new_audit(self) -> SumAudit | None:
+        """Return an audit, which checks by digests that a reduction adds correctly; None if this step isn't audited.
+
+        The audit's workers are all members.
+        """
+        is_audited = self._audits_sums and self.referee.share > 0
+        return SumAudit(self._member.size, self._member.mesh.read) if is_audited else None
+
+    def rejects_sums(self, audit: SumAudit | None) -> bool:
+        """Compare the members' digests of a gradient reduction, and return whether it was wrong and must be redone.
+
+        Without an `audit` nothing is checked. Raises as `Referee.enforce` does.
+        """
+        if audit is None:
+            return False
+        finding = self.referee.compare_sums(self._members, audit.digests())
+        if finding is None:
+            return False
+        self._enforce(self.referee.rule_on(self._members, finding, self.referee.share, steps_repeat=True))
+        return True
+
+    # -- weights -----------------------------------------------------------------------------------------------
+
+    def review_copies(self) -> None:
+        """Find out whether a shard's owner has stepped its optimizer wrongly, as snapshots differ from its digest.
+
+        The holders of the snapshots have repeated that step. If they outvote the owner, the recovery takes their state
+        for the right one. Raises as `Referee.enforce` does.
+        """
+        member = self._member
+        snapshot = member.config.snapshot
+        if not (self.is_on and self.referee.share and snapshot.mode is SnapshotMode.GRADIENT):
+            return
+        engine = self._engine
+        shards = engine.shards
+        step = member.step
+        own_copies = [shard for shard, copy in shards.pool.copies.items() if step in copy.versions]
+        own_digests = [(shard, shards.digest(shard, step)) for shard in own_copies]
+        conditions = repr([describe_machine(member.device), engine.optimizer_handle.rates(step)])
+        digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)
+        announced = [*shards.digests[step]]
+        outvoted = outvoted_owner(announced, [*map(dict, digests_of_copies)], all_conditions)
+        if outvoted is None:
+            return
+        owner, right_digest = outvoted
+        announced[owner] = right_digest
+        verdict = Verdict(Cause.PROCESSOR, (shards.owners[owner],))
+        finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=step, parameter="its shard")
+        # The chance that a wrong step is caught at once: below 1, as this one was committed before it was found.
+        chance = 1 / (snapshot.scrub_steps + 1)
+        ruling = self.referee.rule_on(self._members, finding, chance, steps_repeat=True)
+        shards.record_digests(step, announced)
+        self._enforce(ruling)

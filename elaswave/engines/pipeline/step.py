@@ -1,0 +1,372 @@
+"""The second half of a step: reduce, vote, update, gather, commit.
+
+Two phases make a step atomic. The vote is an all-reduce to which each member contributes only when its shard of the
+gradient and the copies of the previous step are complete. A member with the result knows that this holds for all. From
+then on any survivor can finish the step or roll it back, until the next vote.
+
+If a worker fails once the holders of its snapshots have its gradient, the recovery commits that step, and waits for the
+migration. On CPUs, the gradient travels directly after the optimizer's step.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.allocation import retain_freed_memory
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device, finish_reads
+from elaswave.base.ranges import count as num_elements
+from elaswave.communicator.device_group import block_elements
+from elaswave.communicator.reports import digest_sums, digests_by_rank, exchange, sparse_rows
+from elaswave.communicator.spans import Spans, blocks, spread
+from elaswave.communicator.torch_group import TorchGroup
+from elaswave.config import Collectives
+from elaswave.core.collective_backend import Carrying, Via
+from elaswave.core.engine import StepResult
+from elaswave.core.step import exchange_reports
+from elaswave.engines.pipeline import rescaling
+from elaswave.engines.pipeline.exchange import UpdateExchange, carried_groups
+from elaswave.engines.pipeline.gathering import gather_weights
+from elaswave.engines.pipeline.sharded_state import ShardDigests, select_ranges
+from elaswave.engines.pipeline.vote import (
+    AcceptedStep,
+    Ballot,
+    CommitReport,
+    Vote,
+    VoteSize,
+    adjusted_shard,
+    count_ballots,
+    encode_ballot,
+    encode_expert_loads,
+    encode_renormalized_rows,
+)
+from elaswave.run import event_fields
+from elaswave.run.event_fields import Commit, CommitFields
+from elaswave.run.events import StepPart
+from elaswave.state.numerics.audit import SumAudit
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.flat_sums import to_float
+from elaswave.state.numerics.norm import clip_scale, limbs_of, norm_from_limbs, square_sums
+from elaswave.state.zero.optimizer import DeviceOptimizer
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.engine import LayersEngine
+
+BLOCK = 1 << 18
+"""Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
+
+
+class LayersStep:
+    """The phases that end a step, which `core.step` calls in order, and the results that each leaves for the next."""
+
+    def __init__(self, engine: "LayersEngine") -> None:
+        self._engine = engine
+        self._accepted: AcceptedStep | None = None  # the step's loss, norm and rates, once the vote has passed
+        self._gradient: torch.Tensor | None = None  # this member's shard of the sum
+        self._gradient_scale = 1.0
+        self._new_digests: ShardDigests | None = None
+        self._was_shard_damaged = False
+        self._reports: list[CommitReport] = []
+        self._speed_reports: list[Sequence[int]] = []
+
+    def reduce(self) -> None:
+        """Reduce the gradients and vote on the step, computing it again until the gradients fit their scales."""
+        engine = self._engine
+        member = engine.member
+        step = member.step + 1
+        gradient, vote = _reduce_and_vote(engine)
+        while rescaling.needs_rescaling(engine, vote):
+            rescaling.rescale_and_compute_again(engine)
+            gradient, vote = _reduce_and_vote(engine)
+        sums_squares = engine.stage.sums_squares(step)
+        norm, self._gradient_scale = _norm_and_scale(
+            vote, member.config.training.clip_norm, rescaling.common_exponent(engine), sums_squares=sums_squares
+        )
+        self._accepted = AcceptedStep(
+            vote=vote, norm=norm, rates=engine.optimizer_handle.rates(step), epoch=member.entered_epoch
+        )
+        self._gradient = gradient
+
+    def update(self) -> None:
+        """Compute the next version of this member's shard, and gather the new weights."""
+        engine = self._engine
+        member = engine.member
+        shards = engine.shards
+        snapshot = member.config.snapshot
+        gradient = self._gradient
+        self._gradient = None
+        assert gradient is not None
+        assert self._accepted is not None
+        with member.part(StepPart.STEP):
+            adjusted = adjusted_shard(engine.stage, shards, self._accepted.vote)
+            scalars = engine.open_step.scales.to_scalars()
+            updates = UpdateExchange(engine) if member.collective_backend.expects_nccl() else None
+            state, digest_before, self._new_digests = shards.step(
+                gradient, self._gradient_scale, engine.stage, snapshot, adjusted, scalars, updates
+            )
+            self._was_shard_damaged = snapshot.verify and digest_before != shards.digests[member.step][shards.index]
+            if self._was_shard_damaged:
+                shards.optimizer.discard(member.step + 1)
+        with member.part(StepPart.GATHER):
+            gather_weights(engine, state, member.step + 1)
+
+    def agree(self) -> StepResult:
+        """Exchange the reports and digests of all members, and commit the step unless a shard was damaged."""
+        engine = self._engine
+        member = engine.member
+        step = member.step + 1
+        assert self._new_digests is not None
+        with member.part(StepPart.COMMIT):
+            engine.shards.pool.finish()
+            own_report = CommitReport(engine.saver.is_busy, self._was_shard_damaged, engine.governor.applied_mhz())
+            world = member.world()
+            with_summaries = partial(
+                exchange,
+                world,
+                shards=digests_by_rank(self._new_digests.state),
+                units=digest_sums(self._new_digests.units if member.config.snapshot.verify_weights else ()),
+                speeds=sparse_rows(world, engine.pacing.report(member, step)),
+            )
+            saving = member.checkpoints.save_report(is_copying=engine.saver.is_busy)
+            rows, summaries = exchange_reports(member, world, [saving, own_report], with_summaries)
+            member.checkpoints.learn(step, [saving for saving, _ in rows], informs_user=world.rank == 0)
+            self._reports = [CommitReport(*report) for _, report in rows]
+            self._speed_reports = summaries["speeds"]
+            engine.state.check_commit(member.step, self._reports)
+        return self.result(step, engine.state.commit(step, summaries["shards"], summaries["units"]))
+
+    def result(self, step: int, digest: int) -> StepResult:
+        """Return the result of the step that the last vote has accepted."""
+        open_step = self._engine.open_step
+        assert self._accepted is not None
+        return StepResult(
+            number=step,
+            loss=self._accepted.vote.loss,
+            seconds=open_step.age_s(),
+            is_typical=not open_step.is_resumed,
+            digest=digest,
+        )
+
+    def report(self, result: StepResult) -> None:
+        """Emit the event of the commit, and close the open step."""
+        engine = self._engine
+        member = engine.member
+        pool = engine.shards.pool
+        accepted = self._accepted
+        assert accepted is not None
+        member.recorder.emit(
+            Commit,
+            step=result.number,
+            epoch=member.entered_epoch,
+            voted=accepted.epoch,
+            loss=result.loss,
+            norm=accepted.norm,
+            lr=accepted.rates[0],
+            tokens=accepted.vote.targets,
+            digest=f"{result.digest:016x}",
+            micro_batches=sorted(engine.model_handle.losses),
+            counted=len(accepted.vote.losses),
+            step_s=result.seconds,
+            copied_bytes=pool.bytes_sent,
+            **engine.governor.event_fields(engine.open_step.busy_s, result.seconds),
+            **engine.rechecks.event_fields(),
+            **member.device_usage(),
+            **_transport_fields(engine),
+        )
+        pool.bytes_sent = 0
+        engine.stage.gradients.forget_records()
+        engine.open_step.close()
+
+    def secure(self) -> None:
+        """Renew the snapshots, start a checkpoint if one is due, and take in the members' clocks and speeds."""
+        engine = self._engine
+        member = engine.member
+        retain_freed_memory()
+        engine.set_tasks(engine.plan.tasks)
+        member.reach(StepPart.SNAPSHOT)
+        engine.shards.renew_copies()
+        engine.saver.save_if_due(is_anyone_busy=any(report.is_writing for report in self._reports))
+        engine.governor.compare_applied([report.mhz for report in self._reports], member.step)
+        if engine.stage.layers.listed.modules:
+            engine.stage.weights.await_arrival()  # the script may read them from here on
+        engine.pacing.learn(member, member.step, self._speed_reports)
+
+
+def _transport_fields(engine: "LayersEngine") -> CommitFields:
+    """Return the commit event's fields about the collective backend.
+
+    A step counts as carried by NCCL only if its activations were, too.
+    """
+    collective_backend = engine.member.collective_backend
+    fields = collective_backend.event_fields()  # in every step, or its staging would count for the next one
+    return {} if collective_backend.used is Collectives.NCCL and engine.open_step.sends_through_host else fields
+
+
+def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
+    """Reduce the gradients and vote; return this member's shard of the summed gradient, and the checked vote."""
+    with engine.member.part(StepPart.REDUCE):
+        work = partial(_reduce_audited, engine, engine.migration.take_sums())
+        groups = carried_groups(engine)
+        carry = partial(
+            engine.member.collective_backend.carry, engine.member.world(), groups, engine.stage.device, work
+        )
+        gradient, audit = carry()
+        while engine.rechecks.rejects_sums(audit):
+            del gradient  # the next try needs its memory
+            gradient, audit = carry()
+    engine.migration.finish()
+    engine.shards.pool.finish()
+    engine.saver.await_arrival(engine.member.mesh.await_device)
+    with engine.member.part(StepPart.VOTE):
+        vote = _vote(engine, gradient)
+        if vote.damaged_copies:
+            engine.rechecks.review_copies()
+        ends_join = engine.migration.is_join and engine.migration.is_pending
+        engine.state.check_vote(engine.member.step, vote)
+        if ends_join:
+            engine.member.world().barrier()  # a member that missed the vote would offer only the old layout
+            engine.state.drop_previous()
+    return gradient, vote
+
+
+def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares: bool) -> tuple[float, float]:
+    """Return the gradient's norm, and the factor for the gradient, which clips it and makes it a true mean.
+
+    Losses were divided by a nominal number of targets, which the vote corrects. `exponent` is that of the fixed-point
+    scale in which the vote has summed the squares.
+    """
+    norm = norm_from_limbs(vote.limbs, exponent)
+    if sums_squares:  # squares of gradients are normalised already, and must not be clipped
+        return norm, 1.0
+    norm *= vote.correction
+    return norm, clip_scale(norm, clip_norm) * vote.correction
+
+
+def _reduce_audited(
+    engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via
+) -> tuple[torch.Tensor, SumAudit | None]:
+    """Reduce this member's shard of the gradient; return it with the digests that check the sums, if any.
+
+    Only a few steps get such a check (audit). For `other_sums`, see `_reduce_shard`.
+    """
+    audit = engine.rechecks.new_audit()
+    return _reduce_shard(engine, other_sums, via, audit), audit
+
+
+def _reduce_shard(
+    engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via, audit: SumAudit | None
+) -> torch.Tensor:
+    """Reduce the gradients, and return this member's shard of the sum as a flat tensor.
+
+    The tensor is float32, or holds fixed-point sums if this member is the only contributor. `other_sums` are the sums
+    for this shard from members that no longer hold its layers.
+    """
+    shards = engine.shards
+    gradients = engine.stage.gradients
+    buckets = engine.buckets()
+    shard_scales = rescaling.scales_in_shard(engine)
+    steps_on_device = isinstance(shards.optimizer, DeviceOptimizer)
+    if len(buckets) == 1 and other_sums is None and not shard_scales:
+        ((_, key, group),) = buckets
+        if group.size == 1:  # the shard is the bucket
+            return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
+    device = engine.stage.device if steps_on_device else CPU
+    shard = torch.empty(shards.optimizer.num_elements, dtype=torch.float32, device=device)
+    is_float = gradients.dtype is shard.dtype
+    pieces = dict(shards.layout.pieces(shards.index))
+    for number, key, group in buckets:
+        backend = via(group)
+        block_size = BLOCK if engine.stage.device == CPU else _block_on_device(backend)
+        all_blocks = blocks(shards.layout.spans(number), block_size)
+        own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
+        own_blocks += [()] * (len(all_blocks) - len(own_blocks))
+        addends = gradients.sums[key].source
+        if audit is not None:
+            _audit_parts(audit, addends, shards.layout.spans(number), engine.plan.buckets[number].members)
+        with backend.reducing(addends, all_blocks) as reduce_next:
+            for ranges, block in zip(own_blocks, all_blocks, strict=True):
+                if is_float:
+                    sums = select_ranges(shard, ranges)
+                else:
+                    sums = torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device)
+                reduce_next(sums)
+                if audit is not None:
+                    audit.add_total([(start, stop) for start, stop in block[group.rank]], sums)
+                if other_sums is not None:
+                    sums += copy_to_device(select_ranges(other_sums, ranges), device)
+                if is_float:
+                    spread(sums, ranges, shard)
+                else:
+                    # by default one range with exponent 0
+                    to_float(sums, ranges, shard, shard_scales or [(0, len(shard), 0)])
+    return shard
+
+
+def _block_on_device(backend: Carrying) -> int:
+    """Return how many elements of each member are reduced at once: few if they pass through the host's buffers."""
+    return backend.block_elements if isinstance(backend, TorchGroup) else block_elements(backend.size)
+
+
+def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers: Sequence[int]) -> None:
+    """Record in the audit what this member contributes to each receiver's range of a bucket, before the reduction."""
+    for receiver, ranges in zip(receivers, spans, strict=True):
+        for start, stop in ranges:
+            audit.add_part(receiver, [(start, stop)], addends[start:stop])
+
+
+def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
+    """All-reduce the members' ballots, and return the result: the step's loss, gradient norm and damage counts.
+
+    Raises CorruptState unless every micro-batch was counted exactly once.
+    """
+    member = engine.member
+    ballot = _fill_in_ballot(engine, gradient)
+    spans = sorted(ballot.gradient_spans.items())
+    member.recorder.emit(
+        event_fields.Ballot,
+        step=member.step + 1,
+        epoch=member.entered_epoch,
+        losses=sorted(ballot.losses),
+        gradients=[(micro_batch, *span) for micro_batch, layer_spans in spans for span in layer_spans],
+    )
+    size = VoteSize(
+        num_micro_batches=member.config.micro_batches,
+        num_layers=engine.stage.layers.num_layers,
+        num_shards=engine.shards.layout.num_shards,
+        num_fits=len(ballot.fit),
+        num_row_words=len(ballot.renormalized_rows),
+        num_experts=len(ballot.expert_loads),
+    )
+    total = encode_ballot(ballot, size)
+    member.world().all_reduce(total)
+    return count_ballots(total, size, engine.stage.loss.targets_per_step)
+
+
+def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
+    """Collect this member's losses, summed layers, squared norm and damage counts for the vote."""
+    member = engine.member
+    shards = engine.shards
+    stage = engine.stage
+    gradients = stage.gradients
+    digests = Digests(member.mesh.read)
+    units = stage.weights.start_digests(member.step, digests) if member.config.snapshot.verify_weights else []
+    squares = square_sums(gradient, shards.layout.ranges(shards.index))
+    if gradients.arriving_losses:  # an attempt was interrupted before it read these losses
+        member.await_device()
+        stage.read_arriving_losses(member.step + 1)
+    pending = [*gradients.pending_reads(), *digests.pending_reads()]  # a single wait for the device
+    (squares,) = finish_reads(pending, member.mesh.read, squares)
+    return Ballot(
+        losses=gradients.losses,
+        counts=gradients.counts,
+        gradient_spans=gradients.spans(),
+        limbs=limbs_of(squares, rescaling.common_exponent(engine)),
+        digests={shards.index: engine.state.arrived_digest},
+        damaged_weights=len(stage.weights.differing_units(units, engine.state.weight_digests, digests)),
+        damaged_copies=engine.state.damaged_copies(member.step),
+        fit=rescaling.encode_fit(engine),
+        renormalized_rows=encode_renormalized_rows(stage),
+        expert_loads=encode_expert_loads(stage),
+    )

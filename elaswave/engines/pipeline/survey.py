@@ -1,0 +1,319 @@
+"""Exchange, before the state is restored, what each member holds, remembers, and has computed.
+
+Members also check that they agree on everything that decides the bits from here on: settings, corpus, plan, the samples
+of a step, and its random draws.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from elaswave.base.tensor_blocks import Scalars
+from elaswave.communicator.group import Group
+from elaswave.config import Denormals
+from elaswave.core.collective_backend import gather_json, gather_rows, signed
+from elaswave.core.denormals import choose_denormals
+from elaswave.core.shared_reads import read_once
+from elaswave.engines.pipeline.execution.executor import passes_from_json, passes_to_json
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor
+from elaswave.engines.pipeline.remaining_work import ComputedWork
+from elaswave.errors import ConfigError, CorruptState
+from elaswave.run.event_fields import Error
+from elaswave.state.mapped_tensors import bytes_of
+from elaswave.state.numerics.digests import Digests, combine, first_difference
+from elaswave.state.numerics.scales import Scales
+from elaswave.state.rng_resharding import Streams
+from elaswave.state.zero.interleaved_layout import Bucket
+from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.engine import LayersEngine
+
+# Buffers never change during the job, so newcomers get them from members that already have them.
+
+
+class BufferReport(NamedTuple):
+    has_job_buffers: bool
+    digest: str
+    has_loaded_weights: bool  # the member's script has loaded weights for layers without a module
+
+
+def align_weights(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
+    """Give all members the lowest rank's weights before the first step: those of listed modules, and loaded ones."""
+    listed = layers.listed
+    shapes = [parameter.shape for parameter in layers.table.parameters]
+    if not reports[0].has_loaded_weights:
+        listed.loaded_weights = {}
+    elif not listed.loaded_weights:
+        listed.loaded_weights = {
+            index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted_parameters()
+        }
+    initial = [listed.initial_values(parameter) for parameter in listed.parameters()]
+    _broadcast_differing(group, [*initial, *listed.loaded_weights.values()], 0)
+
+
+def align_buffers(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
+    """Copy the job's buffers to all members; or the lowest rank's, when no member has the job's yet."""
+    listed = layers.listed
+    source = next((member for member, report in enumerate(reports) if report.has_job_buffers), 0)
+    if any(report.digest != reports[source].digest for report in reports):
+        _broadcast_differing(group, list(listed.buffers().values()), source)
+    if not listed.are_buffers_frozen:
+        listed.freeze_buffers()
+
+
+def compare_impressions(layers: Layers, group: Group, impressions: Sequence[int]) -> None:
+    """Check that all members that built a layer from its LayerSpec got the same values.
+
+    `impressions` has two integers per unit, a fingerprint of its values. Small rounding differences between kinds of
+    processors are allowed, as each element is taken from one member only.
+    """
+    if group.size == 1:
+        return
+    unit = first_difference(gather_rows(group, impressions))
+    if unit is not None:
+        name = layers.names[layers.table.users[unit][0]]
+        why = "its LayerSpec gives other values on each worker; draw them inside build, or list the module itself"
+        raise ConfigError("model", f"layer {name}", why)
+
+
+def load_buffers(layers: Layers, group: Group, folder: Path) -> bool:
+    """Read the buffers from the checkpoint that the job starts from, and return whether it has any."""
+    from elaswave.state.checkpoint import export, tensors
+
+    buffers = layers.listed.buffers()
+    if not buffers or export.newest(folder) is not None:  # none are read from a universal checkpoint of DeepSpeed
+        return False
+    if not read_once(group, lambda: tensors.read_buffers(folder, buffers)):
+        return False
+    _broadcast_differing(group, list(buffers.values()), 0)
+    layers.listed.freeze_buffers()
+    return True
+
+
+@torch.no_grad()
+def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: int) -> None:
+    """Overwrite the tensors that differ between members with those of the member `source`. Collective."""
+    if group.size == 1 or not tensors:
+        return
+    rows = gather_rows(group, [signed(int(digest_of_tensor(tensor), 16)) for tensor in tensors])
+    for tensor, digests in zip(tensors, zip(*rows, strict=True), strict=True):
+        if len(set(digests)) == 1:
+            continue
+        data = bytes_of(tensor).clone()
+        group.broadcast(data, source)
+        if group.rank != source:
+            tensor.copy_(data.view(tensor.dtype).view(tensor.shape))
+
+
+def choose_masks(engine: "LayersEngine", *, are_reused: bool) -> None:
+    """Set whether a dropout that a layer calls again reuses its mask; the first reuse is then told in a warning."""
+    message = (
+        "this training began with an earlier release, so a dropout that a layer calls several times keeps "
+        "reusing its mask; see docs/upgrading.md"
+    )
+    warn_once = cache(partial(engine.member.recorder.emit, Error, message=message, is_warning=True))
+    engine.stage.streams.on_reuse = warn_once if are_reused else None
+
+
+DENORMALS_KEY = "what becomes of denormals"
+
+
+def describe_offer(offer: ShardOffer) -> str:
+    return f"{'own shard' if offer.owner else 'copy of shard'} {offer.shard} of step {offer.version}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Survey:
+    """The reports of all members on the state that they hold and the work that they have done.
+
+    Attributes:
+        layouts: by number of a layout that some member holds, its buckets.
+        state_digests: by version, the digest of the whole state.
+        scalars: by version, the state that is not per element.
+        damaged: shards that members have found damaged and left out, in words.
+        num_intact: members that have the last step completely, with all copies, and have computed nothing of the next.
+    """
+
+    offers: Mapping[str, Sequence[ShardOffer]]
+    layouts: Mapping[int, tuple[Bucket, ...]]
+    state_digests: Mapping[int, int]
+    scalars: Mapping[int, Scalars]
+    computed_work: tuple[ComputedWork, ...]
+    damaged: tuple[str, ...]
+    buffer_reports: tuple[BufferReport, ...]
+    num_intact: int
+
+    def lags_behind(self, version: int) -> bool:
+        """Return whether some member that has state, unlike a newcomer, has not committed this step."""
+        return any(
+            offers and work.step < version
+            for offers, work in zip(self.offers.values(), self.computed_work, strict=True)
+        )
+
+
+def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> Survey:
+    """Report what this worker holds, except the `damaged` shards, and gather the same from all."""
+    rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout_number, damaged))
+    engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
+    engine.governor.set_offers([row["clocks"] for row in rows])
+    engine.rechecks.standings = [row["checks"] for row in rows]
+    check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
+    if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
+        choose_denormals(engine.member, Denormals(denormals))
+    choose_masks(engine, are_reused=any(row["reuses"] for row in rows))  # a newcomer has read no checkpoint
+    return Survey(
+        offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
+        layouts={
+            int(number): tuple((tuple(units), tuple(members)) for units, members in buckets)
+            for row in rows
+            for number, buckets in row["layouts"].items()
+        },
+        state_digests={int(version): total for row in rows for version, total in row["totals"].items()},
+        scalars={int(version): values for row in rows for version, values in row["scalars"].items()},
+        computed_work=tuple(map(_computed_work_in, rows)),
+        damaged=tuple(text for row in rows for text in row["damaged"]),
+        buffer_reports=tuple(BufferReport(*row["given"]) for row in rows),
+        num_intact=sum(row["is_intact"] for row in rows),
+    )
+
+
+def _computed_work_in(row: Mapping[str, Any]) -> ComputedWork:
+    """Decode from a member's `_own_report` what it has computed of the interrupted step."""
+    spans_by_micro_batch = {int(micro_batch): tuple(map(tuple, spans)) for micro_batch, spans in row["done"].items()}
+    return ComputedWork(
+        step=row["step"],
+        gradient_spans=spans_by_micro_batch,
+        computed_passes=passes_from_json(row["spent"]),
+        scales=Scales.from_scalars(row["scales"]),
+    )
+
+
+def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]]) -> None:
+    """Raise CorruptState if two ranks report different values under the same name."""
+    first_values: dict[str, tuple[int, object]] = {}
+    for rank, values in zip(ranks, reports, strict=True):
+        for name, value in values.items():
+            first, wanted = first_values.setdefault(name, (rank, value))
+            if wanted != value:
+                raise CorruptState(f"workers disagree about {name}: rank {first} has {wanted}, rank {rank} has {value}")
+
+
+def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, object]:
+    """Return the values on which all members must agree, by the name that an error message gives them."""
+    plan = engine.plan
+    stage = engine.stage
+    step = engine.member.step + 1
+    samples = [stage.samples(step, micro_batch) for micro_batch in (0, engine.member.config.micro_batches - 1)]
+    streams = Streams(engine.member.config.training.seed)
+    streams.select(step, samples[0][:1])
+    denormals = engine.member.config.training.denormals  # a newcomer does not know what the run does with them
+    return {
+        **({} if denormals is Denormals.AUTO else {DENORMALS_KEY: denormals}),
+        "the settings or the corpus": engine.member.settings_digest,
+        "the number of the new layout": layout_number,
+        "the names and shapes of the model's buffers": stage.layers.listed.buffer_shapes_digest(),
+        "who computes what": _short_digest((plan.tasks, plan.speeds)),
+        "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
+        f"the samples of step {step}": samples,
+        # an arbitrary dropout mask, as a sample of the random numbers
+        f"the random draws of step {step}": _short_digest(streams.mask(0, 0, (1, 256), 0.5).tolist()),
+        **{
+            f"the digest of step {version}": combine(digests)
+            for shards in engine.state.kept_shards()
+            for version, digests in shards.digests.items()
+        },
+    }
+
+
+def _short_digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+
+
+def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> dict[str, Any]:
+    """Return this worker's contribution to a recovery's `Survey`, as JSON values.
+
+    It tells which shards the worker has, except the `damaged` ones, what it has computed of the interrupted step, and
+    the values that must be equal on all members.
+    """
+    offers = [offer for shards in engine.state.kept_shards() for offer in shards.offers() if offer not in damaged]
+    listed = engine.stage.layers.listed
+    return {
+        "worker_id": engine.member.client.worker_id,
+        "rank": engine.member.rank,
+        "same": _values_to_compare(engine, layout_number),
+        "damaged": [
+            f"{describe_offer(offer)} at rank {engine.member.rank}" for offer in sorted(damaged, key=describe_offer)
+        ],
+        "given": (listed.are_buffers_frozen, listed.buffers_digest(), bool(listed.loaded_weights)),
+        "offers": [asdict(offer) for offer in offers],
+        "layouts": {str(shards.layout_number): shards.layout.buckets for shards in engine.state.kept_shards()},
+        "totals": {
+            str(version): combine(digests)
+            for shards in engine.state.kept_shards()
+            for version, digests in shards.digests.items()
+        },
+        "step": engine.member.step,
+        "done": {str(micro_batch): spans for micro_batch, spans in engine.stage.gradients.spans().items()},
+        "spent": passes_to_json(engine.open_step.computed_passes),
+        "scales": engine.open_step.scales.to_scalars(),
+        "began": engine.member.has_committed_step,
+        "reuses": engine.stage.streams.on_reuse is not None,
+        "is_intact": engine.state.has_layout
+        and engine.state.shards.is_complete(engine.member.step)
+        and not engine.stage.gradients.summed_layers,
+        "clocks": engine.governor.offer,
+        "checks": engine.rechecks.standing(),
+        "scalars": {
+            str(offer.version): shards.state(offer.shard, offer.version).scalars
+            for shards in engine.state.kept_shards()
+            for offer in shards.offers()
+        },
+    }
+
+
+def find_damaged_shards(
+    engine: "LayersEngine", decision: RestorePlan, known_damaged: set[ShardOffer], digests: Mapping[int, int]
+) -> set[ShardOffer]:
+    """Find and report this worker's shards and snapshots of the decided version whose digest is wrong.
+
+    The `known_damaged` ones are left out. `digests` has, by shard, those that the caller has just computed.
+    """
+    damaged = set()
+    for shards in engine.state.kept_shards():
+        recorded = shards.digests.get(decision.version)
+        if shards.layout_number != decision.layout_epoch or recorded is None:
+            continue
+        for offer in shards.offers():
+            if offer.version != decision.version or offer in known_damaged:
+                continue
+            digest = digests[offer.shard] if offer.shard in digests else shards.digest(offer.shard, offer.version)
+            if digest != recorded[offer.shard]:
+                damaged.add(offer)
+                kind = "own shard" if offer.owner else "copy of shard"
+                text = f"{describe_offer(offer)} does not have the announced digest; not used"
+                engine.member.recorder.emit(Error, message=text, damaged=kind, shard=offer.shard, step=offer.version)
+    return damaged
+
+
+def discard_damaged_weights(engine: "LayersEngine", version: int, weight_digests: Sequence[int]) -> bool:
+    """Discard this worker's damaged weights; returns whether any member had some.
+
+    Everything computed with damaged weights is wrong, and in a pipeline also what other members computed from it.
+    """
+    weights = engine.stage.weights
+    wrong = weights.damaged_units(version, weight_digests, Digests(engine.member.mesh.read))
+    weights.invalidate(wrong)
+    for unit in wrong:
+        names = ", ".join(parameter.name for parameter in engine.stage.layers.table.of_unit(unit)[:1])
+        text = f"weights of unit {unit} ({names}, ...) of step {version} do not match the shards; not used"
+        engine.member.recorder.emit(Error, message=text, damaged="weights", unit=unit, step=version)
+    total = torch.tensor([len(wrong)])
+    engine.member.world().all_reduce(total)
+    return bool(total.item())

@@ -1,0 +1,290 @@
+"""The vote at the end of a step, which verifies that every gradient counts exactly once.
+
+The vote is a sum of integers, which also shows the norm of the gradients, and any damage.
+
+Gradients are counted by micro-batch and by layer, as several workers may share a micro-batch's layers. Every
+micro-batch has slots for the bits of its loss, for the number of its targets that count, and for the bits of their
+weight. Exactly one worker fills them, so the sum over all workers is that worker's value, bit for bit, in any order of
+addition.
+"""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import torch
+
+from elaswave.base.ranges import Range, intersect
+from elaswave.core.collective_backend import signed, unsigned
+from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.execution.experts import bias_change
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.errors import CorruptState
+from elaswave.state.max_norm import renormalize_in_shard
+from elaswave.state.numerics.norm import LIMBS
+from elaswave.state.zero.optimizer import runs_in_shard
+from elaswave.state.zero.schema import MASTER
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.sharded_state import LocalShards
+
+SLOTS_PER_MICRO_BATCH = 5
+DAMAGE_SLOTS = 2  # for units of weights, and copies of shards
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Vote:
+    """Result of the vote, known to all members.
+
+    Attributes:
+        losses: sum of the losses of each micro-batch, divided by the nominal number of targets of the step.
+        correction: factor from a sum divided by the nominal number to a mean over all targets that count: exactly 1 if
+            the numbers are equal, and 0 when no target counts.
+        limbs: fixed-point sum of the squares of the whole gradient, as it was summed.
+        digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved
+            complete.
+        damaged_weights, damaged_copies: how many units of the weights used in the step, and how many copies of shards,
+            are damaged on all members.
+        fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
+        renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
+        expert_loads: tokens per expert, of all routers with a bias that is updated.
+    """
+
+    losses: tuple[float, ...]
+    correction: float
+    targets: int
+    limbs: tuple[int, ...]
+    digests: tuple[int, ...]
+    damaged_weights: int = 0
+    damaged_copies: int = 0
+    fit: tuple[int, ...] = ()
+    renormalized_rows: tuple[int, ...] = ()
+    expert_loads: tuple[int, ...] = ()
+
+    @property
+    def loss(self) -> float:
+        """Mean loss per target that counts in the global batch, added in order of micro-batch."""
+        total = 0.0
+        for loss in self.losses:
+            total += loss
+        return total * self.correction
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AcceptedStep:
+    """A step that the members of a view (`epoch`) have accepted, until it is committed."""
+
+    vote: Vote
+    norm: float
+    rates: tuple[float, ...]
+    epoch: int
+
+
+class CommitReport(NamedTuple):
+    """A member's report after it has computed its new shard; the reports of all members commit the step.
+
+    Attributes:
+        was_damaged: the member's shard was damaged before the step, so it has discarded the new one.
+    """
+
+    is_writing: bool
+    was_damaged: bool
+    mhz: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ballot:
+    """One worker's part of the vote; the attributes that `Vote` has, too, are described there.
+
+    Attributes:
+        losses, counts: the loss and the target count of each micro-batch whose last layer this worker has computed.
+        gradient_spans: per micro-batch, the (start, stop) layer ranges whose gradients are in this worker's sums.
+        digests: the digest of this worker's shard as it arrived, by its index; signed or unsigned, only the 64 bits
+            matter.
+    """
+
+    losses: Mapping[int, float]
+    counts: Mapping[int, TargetCount]
+    gradient_spans: Mapping[int, Collection[Range]]
+    limbs: Sequence[int]
+    digests: Mapping[int, int]
+    damaged_weights: int = 0
+    damaged_copies: int = 0
+    fit: Sequence[int] | np.ndarray = ()
+    renormalized_rows: Sequence[int] | np.ndarray = ()
+    expert_loads: Sequence[int] | np.ndarray = ()
+
+
+class VoteSize(NamedTuple):
+    """The counts that decide the lengths of a vote's sections; the same on all members."""
+
+    num_micro_batches: int
+    num_layers: int
+    num_shards: int
+    num_fits: int = 0
+    num_row_words: int = 0
+    num_experts: int = 0
+
+
+class _Sections:
+    """The int64 values of a vote, zeros by default, with a view of each section."""
+
+    def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
+        """Split `values`, or new zeros, into the vote's sections; the first five have one entry per micro-batch."""
+        lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
+        lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
+        lengths += [size.num_row_words, size.num_experts, size.num_shards]
+        self.values = np.zeros(sum(lengths), np.int64) if values is None else values
+        (
+            self.num_losses,
+            self.loss_bits,
+            self.targets,
+            self.weight_bits,
+            self.layers_by_micro_batch,
+            self.micro_batches_by_layer,
+            self.limbs,
+            self.damages,
+            self.fit,
+            self.renormalized_rows,
+            self.expert_loads,
+            self.digests,
+        ) = np.split(self.values, np.cumsum(lengths[:-1]))
+
+
+def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
+    """Encode this worker's ballot as int64 values, to be summed over all workers.
+
+    An overflow of the sum wraps around, which is right for bit patterns.
+    """
+    sections = _Sections(size)
+    ids = np.fromiter(ballot.losses, np.int64, len(ballot.losses))
+    counts = [ballot.counts[micro_batch] for micro_batch in ballot.losses]
+    sections.num_losses[ids] = 1
+    sections.loss_bits[ids] = np.array([*ballot.losses.values()], np.float64).view(np.int64)
+    sections.targets[ids] = [count.targets for count in counts]
+    sections.weight_bits[ids] = np.array([count.weight for count in counts], np.float64).view(np.int64)
+    rows = [(micro_batch, *span) for micro_batch, spans in ballot.gradient_spans.items() for span in spans]
+    span_ids, starts, stops = np.array(rows, np.int64).reshape(-1, 3).T
+    np.add.at(sections.layers_by_micro_batch, span_ids, stops - starts)
+    # Count the spans that cover each layer: +1 where one starts, -1 where it stops, then a running sum.
+    edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
+    sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
+    sections.limbs[:] = ballot.limbs
+    sections.damages[:] = ballot.damaged_weights, ballot.damaged_copies
+    sections.fit[:] = ballot.fit
+    sections.renormalized_rows[:] = ballot.renormalized_rows
+    sections.expert_loads[:] = ballot.expert_loads
+    for shard, digest in ballot.digests.items():
+        sections.digests[shard] = signed(unsigned(digest))
+    return torch.from_numpy(sections.values)
+
+
+def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) -> Vote:
+    """Decode the sum of all ballots; raises CorruptState if a loss or gradient is missing, or there more than once."""
+    sections = _Sections(size, total.numpy())
+    _check_counted_once(sections, size)
+    weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
+    damaged_weights, damaged_copies = sections.damages.tolist()
+    return Vote(
+        losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
+        correction=targets_per_step / weight if weight else 0.0,
+        targets=int(sections.targets.sum()),
+        limbs=tuple(sections.limbs.tolist()),
+        digests=tuple(map(unsigned, sections.digests.tolist())),
+        damaged_weights=damaged_weights,
+        damaged_copies=damaged_copies,
+        fit=tuple(sections.fit.tolist()),
+        renormalized_rows=tuple(sections.renormalized_rows.tolist()),
+        expert_loads=tuple(sections.expert_loads.tolist()),
+    )
+
+
+def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
+    """Raise CorruptState unless the summed ballots have each micro-batch's loss and gradients exactly once."""
+    problems = list[str]()
+
+    def check(counts: np.ndarray, wanted: int, rule: str) -> None:
+        if wrong := {int(index): int(counts[index]) for index in np.flatnonzero(counts != wanted)}:
+            problems.append(f"{rule} {wrong}")
+
+    check(sections.num_losses, 1, "losses of micro-batches must be there once each, but (id: times)")
+    rule = f"micro-batches must pass {size.num_layers} layers each, but (id: layers)"
+    check(sections.layers_by_micro_batch, size.num_layers, rule)
+    rule = f"layers must see {size.num_micro_batches} micro-batches each, but (layer: micro-batches)"
+    check(sections.micro_batches_by_layer, size.num_micro_batches, rule)
+    if problems:
+        raise CorruptState("; ".join(problems))
+
+
+# -- weights that change without the optimizer: see `state.max_norm` and `execution.experts` -------------------------
+
+ROWS_PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members that have renormalised a row
+
+
+def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
+    """Encode for the vote which embedding rows this member has renormalised; empty for models without `max_norm`."""
+    if not stage.layers.norm_limits:
+        return ()
+    bounds = _row_bounds(stage, stage.layers.norm_limits)
+    num_rows = max(stop for _, stop in bounds.values())
+    counts = np.zeros(num_rows + -num_rows % ROWS_PER_WORD, np.uint16)
+    for index, rows in stage.gradients.renormalized_rows.items():
+        counts[slice(*bounds[index])] = rows.numpy()
+    return counts.view(np.int64)  # four 16-bit counters in each integer, which the vote sums
+
+
+def encode_expert_loads(stage: Stage) -> np.ndarray:
+    """Encode for the vote how many tokens each expert got on this member; empty for models without routers' biases."""
+    bounds = _row_bounds(stage, stage.layers.bias_rates)
+    loads = np.zeros(sum(stop - start for start, stop in bounds.values()), np.int64)
+    for index, load in stage.gradients.expert_loads.items():
+        loads[slice(*bounds[index])] = load.numpy()
+    return loads
+
+
+def adjusted_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Tensor | None:
+    """Return a copy of this member's master weights with embedding rows renormalised and routers' biases updated.
+
+    Returns None if the step needs neither.
+    """
+    if not any(vote.renormalized_rows) and not vote.expert_loads:
+        return None
+    ranges = shards.layout.ranges(shards.index)
+    shard = shards.optimizer.state().tensors[MASTER].clone()
+    _renormalize(stage, shard, ranges, vote)
+    _update_biases(stage, shard, ranges, vote)
+    return shard
+
+
+def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+    """Move the routers' biases within `shard`, which has the elements `ranges`, to balance the experts' loads."""
+    rates = stage.layers.bias_rates
+    for index, (start, stop) in _row_bounds(stage, rates).items():
+        bias = stage.layers.table.parameters[index]
+        change = bias_change(torch.tensor(vote.expert_loads[start:stop]), rates[index])
+        bounds = [(bias.start, bias.stop)]
+        parts = [change[first - bias.start : last - bias.start] for first, last in intersect(ranges, bounds)]
+        for first, last in runs_in_shard(ranges, bounds):  # one at most, as the bias is contiguous
+            shard[first:last] += torch.cat(parts)
+
+
+def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+    """Apply `max_norm` within `shard`, which has the elements `ranges`, to rows that any member has renormalised."""
+    counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
+    for index, (start, stop) in _row_bounds(stage, stage.layers.norm_limits).items():
+        parameter = stage.layers.table.parameters[index]
+        rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))
+        weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
+        if len(rows) and weights is not None:
+            bounds = parameter.start, parameter.stop
+            renormalize_in_shard(shard, ranges, bounds, weights, rows, stage.layers.norm_limits[index])
+
+
+def _row_bounds(stage: Stage, parameters: Collection[int]) -> dict[int, Range]:
+    """Return, by parameter index, the range of the parameter's rows among the rows of all these parameters."""
+    indices = sorted(parameters)
+    sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
+    return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

@@ -1,0 +1,707 @@
+"""The state of a run, from its events: displays, metrics, fault injection and the report read this one."""
+
+import re
+import time
+from collections import Counter, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from enum import StrEnum
+from statistics import median
+
+from elaswave.base.formatting import counted, time_left
+from elaswave.config import ENDLESS
+from elaswave.reports.held_out import held_out_line
+from elaswave.reports.pace import USUAL_STEPS, Pace, Point, downsample
+from elaswave.reports.ranks import Agent, RankState
+from elaswave.reports.script_run import ScriptRun
+from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
+from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting
+from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
+from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, phase_title
+from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, ScriptStep, ScriptStopped
+
+LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
+STOPPED_BY_SIGNAL = 128  # higher exit statuses mean that a signal stopped the job
+LINES_MAX = 50  # limit of kept messages
+POINTS_MAX = 4000  # limit of points per curve; above it the curve is reduced to half, without losing its peaks
+ERRORS_MAX = 32  # number of last errors that are not repeated
+STEP_LINE_INTERVAL_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
+SILENT_STEPS = 10.0
+SILENT_S = 5.0
+"""A worker is shown as silent after this many usual step times and this many seconds without a commit."""
+_ERROR_CLASS_PREFIX = re.compile(r"^[A-Z]\w*: ")
+
+
+class RunStatus(StrEnum):
+    STARTING = "starting"
+    RUNNING = "running"
+    WAITING = "waiting for workers"
+    FINISHED = "finished"
+    STOPPED = "stopped as asked"
+    FAILED = "failed"
+    LOST = "lost"  # its processes have ended without an error message
+
+    @property
+    def is_ongoing(self) -> bool:
+        return self in (RunStatus.STARTING, RunStatus.RUNNING, RunStatus.WAITING)
+
+    @property
+    def is_bad(self) -> bool:
+        return self in (RunStatus.FAILED, RunStatus.LOST)
+
+
+_STATUS_AT_END: dict[str, RunStatus] = {
+    ScriptEnd.FINISHED: RunStatus.FINISHED,
+    ScriptEnd.FAILED: RunStatus.FAILED,
+    ScriptEnd.SIGNAL: RunStatus.STOPPED,
+}
+
+
+class Tone(StrEnum):
+    CALM = "calm"
+    GOOD = "good"
+    BAD = "bad"
+    DETAIL = "detail"  # for the displays of a run, not for the output of the job
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Line:
+    """A message, with the wall time of its event."""
+
+    t: float
+    text: str
+    tone: Tone = Tone.CALM
+    is_progress: bool = False  # it only tells the newest step
+
+    def __str__(self) -> str:
+        return f"[{time.strftime('%H:%M:%S', time.localtime(self.t))}] {self.text}"
+
+
+@dataclass(slots=True, kw_only=True)
+class RunState:
+    """What is known of a run, as of its newest event; inside a worker, from the worker's own events."""
+
+    total_steps: int = 0  # of the whole run, 0 when unknown; of a script with several loops, up to this one's end
+    loop: int = 0  # number of the script's loop; 0 while that may be the whole training
+    num_workers: int = 0
+    pace: Pace = field(default_factory=Pace)
+    started_t: float = 0.0  # time of the first event; 0 before it
+    newest_event_t: float = 0.0  # time of the newest event
+    step: int = 0  # newest committed step
+    loss: float | None = None
+    epoch: int = 0  # of the newest view; also the next two. Views of workers that leave after the last step don't count
+    ranks: tuple[int, ...] = ()
+    paused: bool = False
+    rank_states: dict[int, RankState] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
+    agents: dict[str, Agent] = field(default_factory=dict)  # by node id
+    primary_node_id: str = ""  # the primary's node, which has published the newest view
+    slowdowns: tuple[Slowdown, ...] = ()  # of the newest step, by injected faults
+    lost_servers: set[str] = field(default_factory=set)  # URLs of generation servers
+    awaits_server: bool = False  # all of them are lost
+    event_counts: Counter[str] = field(default_factory=Counter)  # number of events of each kind
+    error: str = ""  # that ended the job, or the last error of a node
+    checkpoint_step: int = 0  # of the newest checkpoint, 0 for none
+    lines: deque[Line] = field(default_factory=lambda: deque(maxlen=LINES_MAX))  # without those about steps
+    losses: list[tuple[float, float]] = field(default_factory=list)  # by step; a limited number of points
+    rates: list[tuple[float, float]] = field(default_factory=list)  # the same, per second in the unit of `pace`
+    rechecked: int = 0  # batches that a second worker has computed, with the same result
+    wrong_results: int = 0  # that were found, whatever their cause
+    faulty_workers: list[str] = field(
+        default_factory=list
+    )  # workers whose processors are faulty: rank, host and device
+    first_wrong_step: int | None = None  # that going back has found
+    doubtful_from: int | None = None  # the first step that may be wrong
+    trace: dict[str, float] = field(default_factory=dict)  # results on a trace of spot capacity, see `Ended`
+    script: ScriptRun | None = None  # if it is of an unedited script that keeps its processes
+    _spare_nodes: dict[str, str] = field(default_factory=dict)  # node id of each ready spare, by its worker id
+    _injected: InjectedSlowdowns = field(default_factory=InjectedSlowdowns)
+    _wait_step: int | None = None  # after which the survivors have begun a wait that has not ended
+    _wait_began_t: float = 0.0
+    _missed_faults: tuple[str, ...] = ()
+    _unfound_faults: dict[int, int] = field(default_factory=dict)  # by rank, the step from which it was made faulty
+    _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
+    _is_reviewing: bool = False  # `doubtful_from` only holds until the repeated steps have been compared
+    _has_node_ended_job: bool = False
+    _exit_status: int | None = None
+    _num_members: int | None = None
+    _newest_epoch: int = 0
+    _leave_reasons: set[str] = field(default_factory=set)
+    _dead_workers: set[str] = field(default_factory=set)
+    _left_workers: set[str] = field(default_factory=set)
+    _recent_errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
+    _step_times_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
+    _last_line_step: int = 0
+    _last_line_t: float = float("-inf")
+
+    def observe_all(self, events: Iterable[RawEvent]) -> None:
+        for event in events:
+            self.observe(event)
+
+    def observe(self, event: RawEvent) -> Line | None:
+        """Update the state with an event, and return a message for the user if the event merits one.
+
+        Invalid events are ignored.
+        """
+        t = event.get("t")
+        kind = event.get("kind")
+        if not is_time(t) or not isinstance(kind, str):
+            return None
+        self.started_t = self.started_t or float(t)
+        self.newest_event_t = max(self.newest_event_t, float(t))
+        self.event_counts[kind] += 1
+        try:
+            handle = getattr(self, f"_on_{kind}", None)
+            text_and_tone = handle(event) if handle else None
+        except (KeyError, TypeError, ValueError, IndexError, OverflowError):
+            return None
+        if text_and_tone is None:
+            return None
+        text, tone = text_and_tone
+        line = Line(t=float(t), text=text, tone=tone, is_progress=kind == Kind.STEP_COMMITTED and tone is Tone.CALM)
+        if not line.is_progress:
+            self.lines.append(line)
+        return line
+
+    @property
+    def unmet_faults(self) -> tuple[str, ...]:
+        """Injected faults that have proved nothing, a sentence each: they never came, or were never found."""
+        remedy = "raise elasticity.recheck, or let the fault begin earlier"
+        unfound = (
+            f"the data corruption injected into rank {rank} from step {step} on was never found: {remedy}"
+            for rank, step in self._unfound_faults.items()
+        )
+        return (*self._missed_faults, *unfound)
+
+    def status(self, *, over: bool) -> RunStatus:
+        """Return the status of the run; `over`: all of its processes have ended."""
+        if self._exit_status is not None:
+            if self._exit_status > STOPPED_BY_SIGNAL:
+                return RunStatus.STOPPED
+            return RunStatus.FAILED if self._exit_status else RunStatus.FINISHED
+        if self.script is not None:
+            ongoing = RunStatus.WAITING if self.script.end else RunStatus.RUNNING
+            return _STATUS_AT_END.get(self.script.end, RunStatus.LOST) if over else ongoing
+        if self._leave_reasons & LEFT_AT_THE_END:
+            return RunStatus.FINISHED
+        if self._has_node_ended_job:
+            return RunStatus.FAILED
+        if self._num_members == 0 and self._leave_reasons:
+            return RunStatus.STOPPED
+        if over:
+            if self.finished:
+                return RunStatus.FINISHED
+            return RunStatus.FAILED if self.error else RunStatus.LOST
+        if self._num_members is None:
+            return RunStatus.STARTING
+        return RunStatus.WAITING if self.is_waiting else RunStatus.RUNNING
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the job has too few workers to run, or its survivors wait for replacements."""
+        return self.paused or (self._wait_step is not None and self.step <= self._wait_step)
+
+    def describe(self, state: RunStatus) -> str:
+        """Return the run's status in words with its step, such as `failed after step 7 of 100: ...`."""
+        knows_end = self.total_steps and (not self.loop or state is RunStatus.FINISHED)
+        step = f"step {self.step}" + (f" of {self.total_steps}" if knows_end else "")
+        after = f"after {step}" if self.step else "before its first step"
+        match state:
+            case RunStatus.STARTING:
+                return f"starting: {self.describe_start()}"
+            case RunStatus.RUNNING | RunStatus.WAITING:
+                return (f"{state}, {step} is done" if self.step else str(state)) + self._describe_servers()
+            case RunStatus.FINISHED if self.total_steps > self.step:
+                return f"finished by the script {after}"
+            case RunStatus.FAILED if self.error:
+                return f"failed {after}: {self.error}"
+            case RunStatus.LOST:
+                return f"lost {after}: its processes have ended without an error message"
+            case _:
+                return f"{state} {after}"
+
+    def _describe_servers(self) -> str:
+        if not self.lost_servers:
+            return ""
+        what = "waits for a generation server" if self.awaits_server else "failed generation servers"
+        return f"; {what}: {', '.join(sorted(self.lost_servers))}"
+
+    def describe_start(self) -> str:
+        nodes = f"{counted(len(self.agents), 'node')} up; " if self.agents else ""
+        return f"{nodes}waiting for the workers to load the script, and for missing nodes"
+
+    def summary(self) -> str:
+        """Return the line of progress: step, loss, rate, time left and workers, as far as they are known."""
+        loss = "" if self.loss is None else f"loss {self.loss:.4f}"
+        workers = counted(self.num_workers - self._num_joining, "worker") if self.num_workers else ""
+        return "  ".join(filter(None, (self.step_text(), loss, self.pace.rate_text(), self.time_left_text(), workers)))
+
+    def step_text(self) -> str:
+        """Return the newest step with its total as text.
+
+        In one of several loops it names that loop's end, as nobody knows of further loops before they begin.
+        """
+        if not self.total_steps:
+            return f"step {self.step}"
+        if not self.loop:
+            return f"step {self.step}/{self.total_steps}"
+        return f"step {self.step} (loop {self.loop} ends at {self.total_steps})"
+
+    def time_left_text(self) -> str:
+        """Return the remaining time as text, if known; in one of several loops, that of the present loop."""
+        if (seconds := self.left_s) is None:
+            return ""
+        return f"{time_left(seconds)} left" + (" in it" if self.loop else "")
+
+    @property
+    def left_s(self) -> float | None:
+        """The seconds until `total_steps` are done, at the present pace; None if that isn't known."""
+        steps_per_s = self.pace.steps_per_s
+        return (self.total_steps - self.step) / steps_per_s if steps_per_s and self.total_steps > self.step else None
+
+    @property
+    def finished(self) -> bool:
+        return 0 < self.total_steps <= self.step
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        return self.pace.tokens_per_s
+
+    @property
+    def step_s(self) -> float | None:
+        return median(self._step_times_s) if self._step_times_s else None
+
+    @property
+    def goodput(self) -> float | None:
+        return self.pace.goodput
+
+    @property
+    def members(self) -> list[RankState]:
+        return [slot for _, slot in sorted(self.rank_states.items()) if slot.is_member]
+
+    @property
+    def num_training(self) -> int:
+        """The number of members that train: a new worker counts from its first step."""
+        return len(self.ranks) - self._num_joining
+
+    @property
+    def _num_joining(self) -> int:
+        return sum(slot.is_member and slot.is_joining for slot in self.rank_states.values())
+
+    @property
+    def num_spares(self) -> int:
+        """The number of ready spares on nodes that have a member. Nobody records the end of a dead node's spares."""
+        nodes = {"", *(slot.node_id for slot in self.members)}  # events of earlier releases name no node
+        return sum(node_id in nodes for node_id in self._spare_nodes.values())
+
+    def activity_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
+        """Return what the worker of a rank is doing, in words; "free" means that no worker holds the rank.
+
+        `ended` says that the whole run has ended.
+        """
+        if 0 < self.total_steps <= slot.step:
+            return "done"
+        if ended:
+            return "ended"
+        if not slot.is_member:
+            return "free" if self.script is None else "restarting"
+        if slot.phase:
+            return f"recovering: {slot.phase}"
+        if self.is_waiting:
+            return "waiting for others"
+        if slot.committed_t is None:
+            return "joining" if self.script is None else "starting"
+        silent_s = now_t - slot.committed_t
+        if silent_s > max(SILENT_S, SILENT_STEPS * (self.step_s or 0.0)):
+            return f"no step for {silent_s:.0f} s"
+        return "slow" if slot.slowdown > 1 else "training"
+
+    def describe_activity(self, slot: RankState, activity: str) -> str:
+        """Reword a result of `activity_of` for people; programs read the plain result from `/status.json`."""
+        if activity == "free":
+            return "left" if slot.worker_id in self._left_workers else "dead, not replaced"
+        if activity == "slow":
+            return f"slow ({slot.slowdown:.2g}x)"
+        return activity.replace(slot.phase, phase_title(slot.phase))
+
+    def _rank_state(self, rank: object) -> RankState:
+        if not isinstance(rank, int):
+            raise TypeError("not a rank")
+        return self.rank_states.setdefault(rank, RankState(rank=rank))
+
+    def _rank_state_held_by(self, rank: object, worker_id: str, pid: int) -> RankState:
+        """Mark a worker as the member that holds a rank, and return the rank's state, a new one for a new worker."""
+        slot = self._rank_state(rank)
+        if slot.worker_id != worker_id or slot.pid != pid:
+            slot = RankState(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
+            self.rank_states[slot.rank] = slot
+        slot.is_member = True
+        return slot
+
+    # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
+
+    def _on_node(self, event: RawEvent) -> None:
+        """Note the process, host and address of a node's agent."""
+        host = str(event.get("host", ""))
+        address = str((event.get("address") or [""])[0])
+        self.agents[str(event["node_id"])] = Agent(int(event["pid"]), int(event.get("started_ticks", 0)), host, address)
+
+    def _on_run(self, event: RawEvent) -> tuple[str, Tone]:
+        """Take the number of steps, the batch size and the number of workers from the event of the job's start."""
+        training = as_mapping(as_mapping(event.get("config")).get("training"))
+        steps = int(training.get("steps") or 0)
+        self.pace.samples_per_step = int(training.get("train_batch_size") or 0)
+        self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
+        self.num_workers = int(event.get("workers") or 0)
+        return f"started with {counted(self.num_workers, 'worker')}", Tone.DETAIL
+
+    def _on_view(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note the members of a newer view, and return its message: a warning for a pause or unexplained failure."""
+        epoch = int(event["epoch"])
+        members = [(int(rank), str(who), int(pid)) for rank, who, pid in event["members"]]
+        if epoch <= self._newest_epoch:
+            return None
+        self._newest_epoch = epoch
+        self._num_members = len(members)
+        self.primary_node_id = str(event.get("node_id", ""))
+        if self.script is not None:  # its members are nodes
+            return None
+        known_ends = {*self._dead_workers, *self._left_workers, *(worker_id for _, worker_id, _ in members)}
+        has_unexplained_end = any(slot.worker_id not in known_ends for slot in self.members)  # as when its node is lost
+        for slot in self.rank_states.values():
+            slot.is_member = False
+        for member in members:
+            self._rank_state_held_by(*member)
+        if self.finished:
+            return None
+        self.num_workers = len(members) or self.num_workers
+        self.epoch = epoch
+        self.ranks = tuple(rank for rank, *_ in members)
+        self.paused = bool(event.get("paused"))
+        text = f"{counted(len(members), 'worker')}{', paused' * self.paused}; {event.get('reason', '')}"
+        has_stopped = not members and bool(self._leave_reasons)
+        return text, Tone.BAD if has_unexplained_end or (self.paused and not has_stopped) else Tone.DETAIL
+
+    def _on_step_committed(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note a worker's commit; a step's first one updates loss, rates and curves.
+
+        It returns a line for a new worker's first commit, and otherwise a line of progress if one is due.
+        Commits that a rollback has voided are ignored.
+        """
+        step = int(event["step"])
+        t = float(event["t"])
+        if self._replaced_until_epoch and int(event.get("epoch", 0)) <= self._replaced_until_epoch:
+            return None
+        self.error = ""  # training goes on, so an earlier error of a node has not ended the job
+        self._has_node_ended_job = False
+        is_new = step > self.step
+        if is_new:
+            self.step = step
+            self.rechecked += int(event.get("rechecked") or 0)
+            self.total_steps = int(event.get("last") or self.total_steps)
+            self.loss = None if event.get("loss") is None else float(event["loss"])
+            self.loop = int(event.get("loop") or self.loop)
+            self.slowdowns = self._injected.end_step(step, self.rank_states)
+            tokens = int(event.get("tokens") or 0)
+            self.pace.note_step(Point(t, step, int(event.get("epoch", 0)), tokens, is_slowed=bool(self.slowdowns)))
+            if not self._newest_epoch:  # inside a worker there are no views
+                self.epoch = int(event.get("epoch", 0))
+            if self.loss is not None:
+                self.losses = _appended(self.losses, (float(step), self.loss))
+            if (rate := self.pace.recent_rate) is not None:
+                self.rates = _appended(self.rates, (float(step), rate))
+        is_last = step == self.total_steps and not self.loop
+        if isinstance(event.get("rank"), int):
+            slot = self._rank_state(event["rank"])
+            has_joined = slot.is_joining and slot.worker_id == event.get("worker_id")
+            self._worker_committed(slot, event)
+            if has_joined:
+                slot.is_joining = False
+                slot.remark = f"joined after step {step - 1}"
+                if not (is_new and is_last):
+                    return f"rank {slot.rank} {slot.remark} (pid {slot.pid})", Tone.GOOD
+        if not is_new or not (is_last or t - self._last_line_t >= STEP_LINE_INTERVAL_S):
+            return None
+        self._last_line_t = t
+        self._last_line_step = step
+        return self.summary(), Tone.CALM
+
+    def _worker_committed(self, slot: RankState, event: RawEvent) -> None:
+        """Update a rank's state, `slot`, from its worker's commit: step, time, device figures and micro-batches."""
+        slot.step = int(event["step"])
+        slot.committed_t = float(event["t"])
+        slot.phase = ""
+        slot.step_s = None if event.get("step_s") is None else float(event["step_s"])
+        slot.mhz = None if event.get("mhz") is None else int(event["mhz"])
+        slot.device = str(event.get("device") or "")
+        slot.device_bytes = int(event.get("device_bytes") or 0)
+        slot.device_total = int(event.get("device_total") or 0)
+        slot.device_busy = None if event.get("device_busy") is None else int(event["device_busy"])
+        slot.copied_bytes = int(event.get("copied_bytes") or 0)
+        if not slot.layers and "micro_batches" in event:  # only a pipeline has a plan that tells them
+            slot.micro_batches = len(event["micro_batches"]) or None
+        if slot.step == self.step and slot.step_s is not None:
+            self._step_times_s.append(slot.step_s)
+
+    def _on_recovery(self, event: RawEvent) -> None:
+        """Note that a worker has finished a recovery, with its new stage, layers, micro-batches and snapshots."""
+        slot = self._rank_state(event["rank"])
+        if not self._newest_epoch:  # inside a worker, which may have joined late
+            last_step = int(event.get("last") or ENDLESS)
+            self.total_steps = last_step if last_step < ENDLESS else self.total_steps
+            self.num_workers = int(event.get("workers") or self.num_workers)
+        stage = event.get("stage")
+        slot.phase = ""
+        slot.copied_ranks = frozenset(event.get("keeps") or ())
+        slot.stage = None if stage is None or int(stage) < 0 else int(stage)
+        slot.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
+        slot.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
+
+    def _on_replanned(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note each rank's stage, layers and micro-batches in a pipeline's new plan, and return its message, if any."""
+        plan = read(Replanned, event)
+        for share in plan.shares:
+            slot = self._rank_state(share.rank)
+            slot.stage = share.stage
+            slot.layers = share.layers
+            slot.micro_batches = share.micro_batches
+        return (plan.message, Tone.CALM) if plan.message else None
+
+    def _on_held_out(self, event: RawEvent) -> tuple[str, Tone]:
+        return held_out_line(read(HeldOut, event)), Tone.GOOD
+
+    def _on_span(self, event: RawEvent) -> None:
+        """Note the phase of a recovery that a worker has reported last; other spans are ignored."""
+        if event["name"] in PHASES:
+            self._rank_state(event["rank"]).phase = str(event["name"])
+
+    def _on_joined(self, event: RawEvent) -> None:
+        """Note which process holds a rank. A new worker has no state yet, so its first commit gets the message."""
+        if self.script is not None:  # it has become elastic after steps of its own
+            self.script = None
+            self._forget_steps()
+        slot = self._rank_state_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
+        slot.node_id = str(event.get("node_id", ""))
+        slot.started_ticks = int(event.get("started_ticks", 0))
+        slot.is_joining = self.step > 0  # the line about the first view covers the others
+
+    def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note a worker's planned leave, whose reason decides the run's status, and return a message if one is due."""
+        self._left_workers.add(str(event.get("worker_id")))
+        if event.get("reason") == GOES_BACK:  # it only restarts from a checkpoint
+            return None
+        self._leave_reasons.add(str(event.get("reason", "")))
+        self.step = max(self.step, int(event.get("step", 0)))  # a run that resumes after its last step commits none
+        if self.finished and self.loop and self._last_line_step < self.step:  # now it is known to be the last
+            self._last_line_step = self.step
+            return self.summary(), Tone.CALM
+        if self.finished:
+            return None
+        return f"rank {event['rank']} left after step {event.get('step', self.step)}: {event['reason']}", Tone.DETAIL
+
+    def _on_death(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note that a worker has died, and return a message the first time, unless the run has finished."""
+        rank = event.get("rank")
+        evidence = event.get("evidence", "")
+        if rank is not None and not self._rank_state(rank).is_faulty:
+            self._rank_state(rank).remark = f"died: {evidence}"
+        if event["worker_id"] in self._dead_workers or self.finished or self.script is not None:
+            return None
+        self._dead_workers.add(event["worker_id"])
+        return f"{'a worker' if rank is None else f'rank {rank}'} died: {evidence}", Tone.BAD
+
+    def _on_spare(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note that a spare worker is ready, and return a message when it has been activated or has ended."""
+        worker_id = str(event.get("worker_id"))
+        if event["what"] == "ready":
+            self._spare_nodes[worker_id] = str(event.get("node_id", ""))
+            return None
+        self._spare_nodes.pop(worker_id, None)
+        return None if self.finished else (f"spare {event['what']} (pid {event['pid']})", Tone.DETAIL)
+
+    def _on_waiting(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note that the survivors begin or end a wait for replacements, and return its message.
+
+        Every survivor records the end, but only the first such event gets a message.
+        """
+        waiting = read(Waiting, event)
+        if waiting.waited_s is None:
+            self._wait_step = max(self.step, waiting.step)
+            self._wait_began_t = waiting.t
+            return waiting.message, Tone.BAD
+        if self._wait_step is None or waiting.t < self._wait_began_t:
+            return None
+        self._wait_step = None
+        return waiting.message, Tone.CALM
+
+    def _on_fault(self, event: RawEvent) -> tuple[str, Tone]:
+        """Return the message for an injected fault or its end. Injected corruption is noted until it is found."""
+        self._injected.note_fault(read(FaultInjected, event))
+        more = as_mapping(event.get("more"))
+        rank = event.get("target_rank")
+        where = f" in {event['phase']}" if event.get("phase") else ""
+        pid = f" (pid {event['target_pid']})" if event.get("target_pid") else ""
+        whom = "" if rank is None else f" rank {rank}{pid}"
+        if sides := more.get("sides"):
+            whom = f" between hosts {' | '.join(', '.join(map(str, side)) for side in sides)}"
+        if self.script is not None and event["what"] == "kill":
+            self.script.note_failure(float(event["t"]))
+        if event["what"] == "wrong":
+            self._unfound_faults.setdefault(int(event["target_rank"]), int(event["step"]))
+        if event["what"] == "heal":
+            return f"fault ended: {more.get('what')}{whom} at step {event.get('step')}", Tone.GOOD
+        return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
+
+    def _on_slow(self, event: RawEvent) -> tuple[str, Tone]:
+        """Note that a rank has become a straggler or is back to normal speed, and return the event's message."""
+        slot = self._rank_state(event["target_rank"])
+        slot.slowdown = float(event["factor"]) if event["slow"] else 1.0
+        if counts := event.get("micro_batches"):
+            slot.micro_batches = int(counts[-1])  # the event has the count before and after the change
+        return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
+
+    def _on_server(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note a generation server's failure or return. If all workers report the same, only the first gets a line."""
+        what = event["what"]
+        message = str(event["message"])
+        before = len(self.lost_servers), self.awaits_server
+        if what == "lost":
+            self.lost_servers.add(str(event["url"]))
+        elif what == "back":
+            self.lost_servers.discard(str(event["url"]))
+            self.awaits_server = False
+        elif what == "awaited":
+            self.awaits_server = True
+        if before == (len(self.lost_servers), self.awaits_server):
+            return None
+        return message, Tone.GOOD if what == "back" else Tone.BAD
+
+    def _on_scales(self, event: RawEvent) -> tuple[str, Tone]:
+        """Return the message of an event about the fixed-point scales of the gradient sums."""
+        return f"step {event.get('step')}: {event['message']}", Tone.CALM
+
+    def _on_wrong(self, event: RawEvent) -> tuple[str, Tone]:
+        """Count a result that differed between workers, and mark the rank as faulty if its processor is the cause."""
+        self.wrong_results += 1
+        self._unfound_faults.pop(event["target_rank"], None)
+        if event["cause"] == "processor":
+            slot = self._rank_state(event["target_rank"])
+            slot.is_faulty = True
+            slot.remark = f"{event['host']} {event['device']} excluded: data corruption"
+            self.faulty_workers.append(f"rank {slot.rank}, {event['host']} {event['device']}")
+        return str(event["message"]), Tone.BAD
+
+    def _on_went_back(self, event: RawEvent) -> tuple[str, Tone]:
+        """Rewind the step and the curves to the checkpoint of a rollback.
+
+        After data corruption, the later steps count as doubtful until they have been repeated and compared.
+        """
+        self.step = int(event["to"])
+        self._wait_step = None
+        self.checkpoint_step = self.step
+        self._replaced_until_epoch = int(event["epoch"])
+        self._is_reviewing |= self.doubtful_from is None and not event.get("has_lost_state")
+        if self._is_reviewing:
+            self.doubtful_from = self.step + 1
+        self.losses = [point for point in self.losses if point[0] <= self.step]
+        self.rates = [point for point in self.rates if point[0] <= self.step]
+        return str(event["message"]), Tone.BAD
+
+    def _on_reviewed(self, event: RawEvent) -> tuple[str, Tone]:
+        """Note the result of a rollback after data corruption: the first wrong step, and which steps stay in doubt."""
+        doubts = [event.get("doubtful_from"), None if self._is_reviewing else self.doubtful_from]
+        self.doubtful_from = min((int(step) for step in doubts if step is not None), default=None)
+        self._is_reviewing = False
+        if event.get("first_wrong") is not None:
+            self.first_wrong_step = int(event["first_wrong"])
+        return str(event["message"]), Tone.GOOD if self.doubtful_from is None else Tone.BAD
+
+    def _on_checkpoint(self, event: RawEvent) -> tuple[str, Tone]:
+        self.checkpoint_step = max(self.checkpoint_step, int(event["step"]))
+        return f"checkpoint of step {event['step']}: {event.get('path', '')}", Tone.CALM
+
+    def _on_error(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note an error, and return its line unless it repeats a recent one.
+
+        So the same error of all workers gets one line, and the node that ends the job for it gets none.
+        """
+        message = str(event.get("message", ""))
+        if event.get("rank") is None and event.get("worker_id") is None:
+            self.error = message
+            self._has_node_ended_job = self._has_node_ended_job or bool(event.get("ended"))
+        if (same := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
+            return None
+        self._recent_errors.append(same)
+        if event.get("is_warning"):
+            return f"warning: {message}", Tone.BAD
+        who = "" if event.get("rank") is None else f"rank {event['rank']}: "
+        return f"error: {who}{message}", Tone.BAD
+
+    def _forget_steps(self) -> None:
+        """Reset the progress when an unedited script changes between elastic training and its own processes."""
+        self.step = self.total_steps = self.checkpoint_step = 0
+        self.loss = None
+        self._wait_step = None
+        self.pace = Pace()
+
+    def _on_script_started(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note the processes that a node has started for a non-elastic script; return a message for a restart."""
+        started = read(ScriptStarted, event)
+        if self.script is None:  # an elastic attempt may have come before
+            self.script = ScriptRun(name=started.script)
+            self.paused = False
+            self._forget_steps()
+        if is_new := self.script.note_start(started):
+            self.rank_states.clear()
+            self.error = ""
+        for rank, pid, ticks in started.members if started.start == self.script.start else ():
+            slot = self._rank_state_held_by(rank, "", pid)
+            slot.node_id = started.node_id
+            slot.started_ticks = ticks
+        self.ranks = tuple(sorted(self.rank_states))
+        self.num_workers = len(self.ranks)
+        return (f"{started.cause}; all processes restart", Tone.BAD) if is_new and started.cause else None
+
+    def _on_script_resumed(self, event: RawEvent) -> tuple[str, Tone]:
+        """Note the step from which a restarted script continues, and drop the later points of the curve of rates."""
+        resumed = read(ScriptResumed, event)
+        if self.script is not None:
+            self.script.note_resume(resumed)
+        self.rates = [point for point in self.rates if point[0] <= resumed.step]
+        return resumed.message, Tone.BAD if resumed.lost_steps is None else Tone.GOOD
+
+    def _on_script_step(self, event: RawEvent) -> None:
+        """Note a step of a script that isn't elastic. It is recorded once, and counts for all ranks."""
+        done = read(ScriptStep, event)
+        self.checkpoint_step = done.checkpoint
+        if self.script is None or not self.script.note_step(done):
+            return
+        self.step = done.step
+        self.pace.note_step(Point(done.done_t, done.step, done.start))
+        if rate := self.pace.recent_rate:
+            self.rates = _appended(self.rates, (float(done.step), rate))
+            self._step_times_s.append(1 / rate)
+        for slot in self.rank_states.values():  # their collectives keep them in step
+            slot.step = done.step
+            slot.committed_t = done.done_t
+            slot.step_s = 1 / rate if rate else None
+
+    def _on_script_stopped(self, event: RawEvent) -> None:
+        """Note that the processes of a script that isn't elastic have stopped, with their error, if any."""
+        stopped = read(ScriptStopped, event)
+        if self.script is not None and stopped.start == self.script.start:
+            self.script.note_stop(stopped)
+            self.error = stopped.error or self.error
+            for slot in self.rank_states.values():
+                slot.is_member = False
+
+    def _on_ended(self, event: RawEvent) -> None:
+        """Note the job's exit status, its results on a trace of spot capacity, and planned faults that never came."""
+        self._exit_status = int(event["status"])
+        self.trace = {name: float(value) for name, value in as_mapping(event.get("trace")).items()}
+        self._missed_faults = tuple(map(str, event.get("missed_faults") or ()))
+
+
+def _appended(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:
+    """Append a point to a curve, and return the curve, thinned out if it has more than `POINTS_MAX` points."""
+    points.append(point)
+    return downsample(points, POINTS_MAX // 2) if len(points) > POINTS_MAX else points

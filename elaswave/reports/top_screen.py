@@ -1,0 +1,136 @@
+"""The display of `elaswave top`: a row per rank, with unusual ones preferred when space is short."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from elaswave.base.formatting import duration, percent, ranges_text, size
+from elaswave.reports.console import GAP, STATE_STYLES, STYLES, headline
+from elaswave.reports.live_run import LiveRun
+from elaswave.reports.ranks import RankState
+from elaswave.reports.recovery_text import recovery_line
+
+OTHER_LINES = 12  # lines of the screen that don't show ranks
+RANKS_MIN = 4
+NEWS_MAX = 5  # number of shown messages
+COLUMNS = (
+    "rank",
+    "state",
+    "step",
+    "step time",
+    "stage",
+    "layers",
+    "micro-batches",
+    "device",
+    "clock",
+    "pid",
+    "last news",
+)
+LEFT_ALIGNED = ("state", "layers", "device", "last news")  # left-aligned columns
+OMITTED_FIRST = ("device", "stage", "step time", "layers", "micro-batches", "clock")  # on a narrow screen
+NO_VALUE = "-"  # a column that has nothing else is omitted
+NEWS_WIDTH = 16  # minimum width of the last column
+
+
+def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120, *, over: bool = False) -> Group:
+    """Return the display of a run for a screen of this size; `over`: all agents of the run have ended."""
+    state = run.status(over=over)
+    room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS_MAX, len(run.lines)))
+    news = [Text(str(line), style=STYLES[line.tone], no_wrap=True, overflow="ellipsis") for line in run.lines]
+    last = [Text(recovery_line(run.recoveries[-1]), style="green")] if run.recoveries else []
+    title = Text(f"{name}  ", style="bold").append(run.describe(state), style=STATE_STYLES[state])
+    rows = [
+        (slot, run.activity_of(slot, now_t, ended=not state.is_ongoing)) for _, slot in sorted(run.rank_states.items())
+    ]
+    facts = Text("   ".join(_facts(run, over)), style="dim")
+    return Group(
+        title,
+        headline(run, 20 if width < 100 else 30, is_ongoing=state.is_ongoing),
+        facts,
+        Text(),
+        _grid(run, rows, room, width),
+        Text(),
+        *last,
+        *news[-NEWS_MAX:],
+    )
+
+
+def _facts(run: LiveRun, over: bool) -> list[str]:
+    """Return the short facts for the line below the progress bar; no counts of workers if the run is `over`."""
+    facts = [] if over else [f"workers {run.num_training}"]
+    if not over and run.script is None:
+        facts.append(f"spares waiting {run.num_spares}")
+    if run.step_s is not None:
+        facts.append(f"a step takes {duration(run.step_s)}")
+    if run.goodput is not None:
+        facts.append(f"goodput {percent(run.goodput)}")
+    if run.mttrs_s:
+        facts.append(f"recoveries {len(run.mttrs_s)}, slowest {duration(max(run.mttrs_s))}")
+    if run.script is not None and run.script.lost_steps:
+        facts.append(f"lost steps {run.script.lost_steps}")
+    if run.checkpoint_step:
+        facts.append(f"checkpoint of step {run.checkpoint_step}")
+    return facts
+
+
+def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
+    """Return the table of ranks within `room` lines. If not all fit, those that train normally are left out first.
+
+    Each of `rows` is a rank's state, with what its worker is doing.
+    """
+    shown = rows
+    if len(rows) > room:
+        shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
+    cells = [_cells(run, slot, state) for slot, state in sorted(shown, key=lambda row: row[0].rank)]
+    table = Table(box=None, padding=(0, GAP, 0, 0), header_style="dim")
+    columns = _columns_that_fit(cells, width)
+    for column, needed in columns.items():
+        side = "left" if column in LEFT_ALIGNED else "right"
+        table.add_column(column, justify=side, no_wrap=True, overflow="ellipsis", width=needed)
+    for row in cells:
+        table.add_row(*(row[column] for column in columns))
+    hidden = len(rows) - len(shown)
+    return Group(table, *([Text(f"and {hidden} more that train", style="dim")] if hidden else []))
+
+
+def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[str, int]:
+    """Return the columns that fit on the screen, with their widths; the last one gets the remaining space."""
+    *others, last = COLUMNS
+    needed = {column: max([len(column), *(len(row[column]) for row in rows)]) for column in others}
+    needed = {column: cells for column, cells in needed.items() if any(row[column].plain != NO_VALUE for row in rows)}
+
+    def left() -> int:
+        return width - sum(needed.values()) - GAP * (len(needed) + 1)
+
+    for column in OMITTED_FIRST:
+        if left() < NEWS_WIDTH:
+            needed.pop(column, None)
+    return {**needed, last: max(NEWS_WIDTH, left())} if any(row[last] for row in rows) else needed
+
+
+def _cells(run: LiveRun, slot: RankState, state: str) -> dict[str, Text]:
+    """Return one rank's row of the table, by column; `state` is what its worker is doing, from `activity_of`."""
+    if state == "free" or (state == "ended" and slot.rank not in run.ranks):  # it has no part in the present plan
+        slot = replace(slot, step_s=None, stage=None, layers=(), micro_batches=None, mhz=None)
+    busy = "" if slot.device_busy is None else f" {slot.device_busy}%"
+    without_device = "cpu" if slot.worker_id else NO_VALUE  # an unedited script doesn't tell its device
+    values = (
+        f"{slot.rank}",
+        run.describe_activity(slot, state),
+        f"{slot.step or '-'}",
+        duration(slot.step_s),
+        "-" if slot.stage is None else f"{slot.stage}",
+        ranges_text(slot.layers) or "-",
+        "-" if slot.micro_batches is None else f"{slot.micro_batches}",
+        f"{slot.device} {size(slot.device_bytes)}{busy}" if slot.device else without_device,
+        NO_VALUE if slot.mhz is None else f"{slot.mhz} MHz",
+        "-" if slot.pid is None else f"{slot.pid}",
+        slot.remark,
+    )
+    style = "dim" if state == "free" else ""
+    row = {column: Text(value, style=style) for column, value in zip(COLUMNS, values, strict=True)}
+    row["state"].style = {"training": "green", "done": "green", "free": "dim", "ended": "dim"}.get(state, "yellow")
+    return row

@@ -1,0 +1,387 @@
+"""Copies of shards: in every step, each worker's shard is brought up to date at neighbours, in case that it is lost.
+
+ElasWave, https://arxiv.org/abs/2510.00606; in-memory copies at peers as in Gemini,
+https://doi.org/10.1145/3600006.3613145.
+
+Before a step is committed, `start_update` sends its gradient, from which a holder can compute the new version as the
+owner does. After the commit, the holder does so, or `start_state` sends the new state, while the next forward runs.
+`finish` must return before the vote of the next step: then the previous version and the gradient can be dropped.
+Without updates, as from DeepSpeed and from accelerators without NCCL, copies are a step behind until the new state has
+arrived.
+"""
+
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+import torch
+
+from elaswave.base.allocation import allocate, touch_pages
+from elaswave.base.device import CPU
+from elaswave.base.ranges import count
+from elaswave.base.tensor_blocks import Scalars, ShardSlot
+from elaswave.communicator.group import Group
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.spans import Messages, blocks
+from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
+from elaswave.state.zero.schema import UpdateRule
+from elaswave.state.zero.snapshot_ring import ShardOffer
+
+DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
+Placements = Container[tuple[int, int]]  # of copies: the shard, and the member that holds it
+
+
+class ShardCopy:
+    """A copy of a shard, which receives whole versions, or updates: what the next version is computed from.
+
+    An update is the reduced gradient, float32, in one row; and in a second one the weights to start from, if these
+    aren't those of the version before. A new version is made in memory that no complete one uses, `building`, so the
+    previous one is available until `accept`. Only `advance` overwrites a version, so a copy that follows its owner in
+    that way needs memory for one.
+
+    Args:
+        rule: the optimizer's update rule; without it, updates can't be applied.
+    """
+
+    def __init__(
+        self, ranges: Sequence[tuple[int, int]], kinds: Mapping[str, torch.dtype], rule: UpdateRule | None = None
+    ) -> None:
+        self.ranges = tuple(ranges)
+        self.num_elements = count(ranges)
+        self._complete = ShardSlot(kinds, self.num_elements)  # a slot takes memory only once it is written
+        self.building = ShardSlot(kinds, self.num_elements)
+        self._rule = rule
+        self._in_place: ShardedOptimizer | None = None  # updates `_complete` in place; reset when `building` is used
+        self._update_rows = torch.empty(0, 0)
+        # The received update: the version and the scalars that it leads to, and its gradient's scale.
+        self._update: tuple[int, Scalars, float] | None = None
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        both = (self._complete.version, self.building.version)
+        return tuple(version for version in both if version is not None)
+
+    def state(self, version: int) -> ShardSlot:
+        for slot in (self._complete, self.building):
+            if slot.version == version:
+                return slot
+        raise KeyError(f"version {version} is not here; {self.versions} are")
+
+    def prefault_tasks(self) -> list[Callable[[], object]]:
+        """Return functions that touch the memory of a new copy which its first version does not fill."""
+        return [partial(touch_pages, self._complete.raw)]
+
+    def prefault_update(self) -> None:
+        """Touch the host memory in which a new copy receives its first update."""
+        if self.num_elements:
+            touch_pages(self.update_target(1)[0].view(torch.uint8))
+
+    def state_target(self) -> torch.Tensor:
+        """Return the memory to receive a whole version into; `accept` completes that version."""
+        self._in_place = None
+        self.building.version = None
+        return self.building.raw
+
+    def accept(self, version: int, scalars: Scalars) -> None:
+        """Make the version that was built or received the complete one; the one before stays in the other slot."""
+        self._in_place = None
+        self.building.version = version
+        self.building.scalars = dict(scalars)
+        self._complete, self.building = self.building, self._complete
+
+    def drop_after(self, version: int) -> None:
+        """Drop a newer version, and an update that leads to one."""
+        if self._update is not None and self._update[0] > version:
+            self._update = None
+        if self._complete.version == version + 1:
+            self._in_place = None
+            self._complete, self.building = self.building, self._complete
+        if self.building.version == version + 1:
+            self.building.version = None
+
+    def free_before(self, version: int) -> None:
+        """Free the memory of the previous version and of the update, if this is the newest one."""
+        if self._complete.version == version and not self.is_behind:
+            self.building = ShardSlot(self.building.kinds, self.num_elements)
+            self._update_rows = torch.empty(0, 0)
+            self._update = None
+
+    def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
+        """Return the memory to receive an update into, in place of the last one.
+
+        It is on the kind of device on which the owner steps. `rows`: 1 for a gradient, 2 if weights to start from
+        follow it.
+        """
+        self._update = None
+        if len(self._update_rows) != rows:
+            size = rows * self.num_elements
+            flat = (
+                allocate(size, torch.float32)
+                if device == CPU
+                else torch.empty(size, dtype=torch.float32, device=device)
+            )
+            self._update_rows = flat.view(rows, self.num_elements)
+        return self._update_rows
+
+    def accept_update(self, version: int, scalars: Scalars, scale: float) -> None:
+        """Note that the update in `update_target` has arrived, which leads to this version.
+
+        `scalars`: that version's state that isn't per element. `scale`: the factor on the update's gradient.
+        """
+        self._update = version, scalars, scale
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an update has arrived that leads to a version which isn't here."""
+        return self._update is not None and self._update[0] not in self.versions
+
+    def advance(self) -> None:
+        """Apply the update of a committed step in place, on the host.
+
+        No failure goes back behind that step: every holder had its update before any member committed it.
+        """
+        assert self._update is not None
+        assert self._rule is not None
+        version, scalars, scale = self._update
+        if self._in_place is None:
+            self.building = ShardSlot(self.building.kinds, self.num_elements)  # frees what a recovery has written
+            self._in_place = ShardedOptimizer(self._rule, self.ranges, (self._complete, self._complete))
+        self._in_place.select(version - 1)
+        # Row 0 is the gradient; an optional row 1 has the weights to start from.
+        self._in_place.step(self._update_rows[0], scale, *self._update_rows[1:]).scalars = dict(scalars)
+
+    def catch_up(self) -> None:
+        """Apply the last update, and keep the version before it; only if `is_behind`."""
+        assert self._update is not None
+        version, scalars, scale = self._update
+        if self._update_rows.is_cpu:
+            self._step_on_host(version - 1, scale)
+        else:
+            self._step_on_device(version - 1, scale)
+        self.accept(version, scalars)
+
+    def _step_on_host(self, version: int, scale: float) -> None:
+        """Apply the received update to `version` on the host, and write the next version into `building`."""
+        assert self._rule is not None
+        optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
+        optimizer.select(version)
+        # Row 0 is the gradient; an optional row 1 has the weights to start from.
+        optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
+
+    def _step_on_device(self, version: int, scale: float) -> None:
+        """Apply the update on the device, as the host's kernels may give other bits than the owner's.
+
+        It goes block by block, as the device is filled by its own shard.
+        """
+        assert self._rule is not None
+        before = self.state(version)
+        assert before is self._complete
+        self.building.version = None
+        start = 0
+        for (ranges,) in blocks([self.ranges], DEVICE_BLOCK):
+            block = slice(start, start + count(ranges))
+            start = block.stop
+            optimizer = DeviceOptimizer(self._rule, ranges, self._update_rows.device)
+            for kind, tensor in optimizer.staging().tensors.items():
+                tensor.copy_(before.tensors[kind][block])
+            optimizer.adopt(version, before.scalars)
+            gradient, *weights = self._update_rows[:, block]
+            optimizer.step(gradient.clone(), scale, *weights)  # aligned, as the owner's is
+            for kind, tensor in optimizer.state(version + 1).tensors.items():
+                self.building.tensors[kind][block].copy_(tensor)
+
+
+class DeviceExchange(Protocol):
+    """Carries updates between the devices of all members; see `CollectiveBackend.order` and `confirm`."""
+
+    def shift(self, sends: Messages, receives: Messages) -> None: ...
+
+    def confirm(self) -> None: ...
+
+
+STATE_TAG = 0x5A02
+UPDATE_TAG = 0x5A08
+
+
+@dataclass(slots=True, kw_only=True)
+class CopyTransfer:
+    """A version on its way to its holders, and versions of others on their way here.
+
+    Attributes:
+        scale: the factor on the gradients, if updates are sent; None for whole states.
+        payload: data to send once the host has it; None when sending has started.
+        arrived: the event after which the host has the payload; None if it has it already.
+        exchange: the exchange between devices that carries the update in place of the built-in transport.
+        skipped: copies that have this version already.
+    """
+
+    version: int
+    scalars: Scalars
+    scale: float | None = None
+    sends: list[PendingMessage] = field(default_factory=list)
+    receives: dict[int, PendingMessage | None] = field(default_factory=dict)
+    payload: torch.Tensor | None = None
+    arrived: torch.Event | None = None
+    exchange: DeviceExchange | None = None
+    skipped: Placements = frozenset()
+
+    @property
+    def tag(self) -> int:
+        return STATE_TAG if self.scale is None else UPDATE_TAG
+
+
+class Pool:
+    """The copies that this worker keeps in one layout, by index of the shard; a new layout gets a new pool.
+
+    Member i of `group` owns shard i; `make_copy` makes an empty copy of a shard.
+
+    Attributes:
+        bytes_sent: the bytes sent to holders of copies so far.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        *,
+        layout_epoch: int,
+        holders: Sequence[Sequence[int]],
+        make_copy: Callable[[int], ShardCopy],
+    ) -> None:
+        if len(holders) != group.size:
+            raise ValueError(f"{len(holders)} shards for {group.size} members")
+        self._group = group
+        self._own_shard = group.rank
+        self.holders = tuple(map(tuple, holders))
+        self.layout_epoch = layout_epoch
+        kept = [shard for shard, members in enumerate(holders) if self._own_shard in members]
+        self.copies: Mapping[int, ShardCopy] = {shard: make_copy(shard) for shard in kept}
+        self._transfer: CopyTransfer | None = None
+        self.bytes_sent = 0
+
+    def resume_at(self, version: int, holders: Sequence[Sequence[int]]) -> None:
+        """Continue from a version with other `holders`, among which this worker keeps the same copies."""
+        self.holders = tuple(map(tuple, holders))
+        for copy in self.copies.values():
+            copy.drop_after(version)
+
+    def start_state(
+        self, shard: ShardSlot, arrived: torch.Event | None = None, *, skipped: Placements = frozenset()
+    ) -> None:
+        """Start to send a complete version, which must not change until `finish`; every member sends the same one.
+
+        The data is on the host after the event `arrived`, or already. All members pass the same `skipped` copies.
+        """
+        if shard.version is None:
+            raise ValueError("only a complete version can be sent")
+        transfer = CopyTransfer(
+            version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived, skipped=skipped
+        )
+        self._start_transfer(transfer)
+
+    def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
+        """Start to send the holders the gradient (`update`) from which they compute `version` of this worker's shard.
+
+        Otherwise this is like `start_state`; see `ShardCopy`. `scale` is the factor on that gradient, and `scalars` are
+        the version's state that isn't per element.
+        """
+        self._start_transfer(CopyTransfer(version=version, scalars=scalars, scale=scale, payload=update))
+
+    def start_update_on_device(
+        self, version: int, scalars: Scalars, update: torch.Tensor, scale: float, exchange: DeviceExchange
+    ) -> None:
+        """Start to send an update between devices, in the present stream; it stays on the holders' devices.
+
+        Otherwise this is like `start_update`.
+        """
+        transfer = CopyTransfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
+        self._begin(transfer, update.nbytes)
+        transfer.receives = {shard: PendingMessage(self._group.members[shard]) for shard in self.copies}
+        sends = [(member, update) for member in self.holders[self._own_shard]]
+        receives = [(shard, copy.update_target(len(update), update.device)) for shard, copy in self.copies.items()]
+        exchange.shift(sends, receives)
+
+    def progress(self) -> None:
+        """Start to send once the host has the data; doesn't wait."""
+        transfer = self._transfer
+        if transfer is None or transfer.payload is None or not (transfer.arrived is None or transfer.arrived.query()):
+            return
+        payload = transfer.payload
+        transfer.payload = None
+        # A whole state lets other messages pass; an update is urgent, as the commit waits for it.
+        patient = transfer.scale is None
+        if not payload.numel():
+            return
+        for member in self._receivers(transfer):
+            transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
+
+    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        return self._group.mesh.read(tensors)
+
+    def _begin(self, transfer: CopyTransfer, num_bytes: int) -> None:
+        """Make this the transfer under way, and count its bytes; raise ValueError if the last one isn't finished."""
+        if self._transfer is not None:
+            raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
+        self._transfer = transfer
+        self.bytes_sent += num_bytes * len(self._receivers(transfer))
+
+    def _receivers(self, transfer: CopyTransfer) -> list[int]:
+        own_shard = self._own_shard
+        return [member for member in self.holders[own_shard] if (own_shard, member) not in transfer.skipped]
+
+    def _start_transfer(self, transfer: CopyTransfer) -> None:
+        """Post the receives for the copies that this worker keeps, and send its own payload if the host has it."""
+        assert transfer.payload is not None
+        self._begin(transfer, transfer.payload.nbytes)
+        for shard, copy in self.copies.items():
+            if (shard, self._own_shard) in transfer.skipped:
+                continue
+            target = copy.state_target() if transfer.scale is None else copy.update_target(len(transfer.payload))
+            transfer.receives[shard] = self._group.irecv(target, shard, transfer.tag) if target.numel() else None
+        self.progress()
+
+    def finish(self) -> None:
+        """Wait until all messages of the last start are complete. After PeerLost, those that are complete count."""
+        transfer = self._transfer
+        if transfer is None:
+            return
+        try:
+            if transfer.exchange is not None:
+                transfer.exchange.confirm()
+                transfer.receives = dict.fromkeys(transfer.receives)  # nothing is missing
+            if transfer.payload is not None and transfer.arrived is not None:
+                self._group.mesh.await_device(transfer.arrived)
+            self.progress()
+            self.await_messages()
+        finally:
+            self.stop_transfer()
+
+    def await_messages(self) -> None:
+        """Wait for the messages that are under way, and leave the transfer open for `finish`. Raises PeerLost."""
+        assert self._transfer is not None
+        self._group.wait([*self._transfer.sends, *filter(None, self._transfer.receives.values())])
+
+    def stop_transfer(self) -> None:
+        """Stop sending without waiting, after a member has failed; complete messages count."""
+        transfer = self._transfer
+        self._transfer = None
+        if transfer is None:
+            return
+        for shard, handle in transfer.receives.items():
+            if handle is None or handle.done:
+                if transfer.scale is None:  # a whole state has arrived, and not a gradient
+                    self.copies[shard].accept(transfer.version, transfer.scalars)
+                else:
+                    self.copies[shard].accept_update(transfer.version, transfer.scalars, transfer.scale)
+
+    def offers(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
+        """Return what this worker can contribute to a recovery: its own shard at these versions, and its copies."""
+        versions_by_shard = {self._own_shard: shard_versions} | {
+            shard: copy.versions for shard, copy in self.copies.items()
+        }
+        layout = {"layout_epoch": self.layout_epoch, "num_shards": len(self.holders)}
+        return tuple(
+            ShardOffer(**layout, shard=shard, version=version, owner=shard == self._own_shard)
+            for shard, versions in versions_by_shard.items()
+            for version in versions
+        )
