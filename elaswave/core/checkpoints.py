@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
+from elaswave.base.plugins import new_name
 from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
@@ -322,7 +323,7 @@ def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str
     return tuple(
         f"{name} = {value}, this run has {present[name]}"
         for name, value in stored.items()
-        if name in present and present[name] != value
+        if name in present and present[name] not in (value, new_name(value))  # an optimizer's class may have moved
     )
 
 

@@ -5,12 +5,16 @@ import pickle
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
+import torch
 
 import elaswave
 from elaswave.base.plugins import MOVED, new_name
 from elaswave.continual.classp import CLASSP
+from elaswave.core.checkpoints import changed_settings
+from elaswave.core.identity import option_texts
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
@@ -43,6 +47,13 @@ def test_the_package_lists_its_names_and_has_no_others():
 def test_a_pickle_of_an_earlier_release_opens():
     stored = pickle.dumps(CLASSP, protocol=0).replace(b"elaswave.continual.classp", b"elaswave.optim.classp")
     assert pickle.loads(stored) is CLASSP
+
+
+def test_a_checkpoint_is_of_the_same_training_although_its_optimizer_has_moved():
+    member = SimpleNamespace(config=elaswave.Config())
+    stored = SimpleNamespace(made={"optimizer.class": "elaswave.lab.continual.classp.CLASSP"}, setting=lambda *_: 7)
+    assert not changed_settings(member, stored, option_texts(CLASSP([torch.zeros(1)])))
+    assert changed_settings(member, stored, option_texts(torch.optim.SGD([torch.zeros(1)])))
 
 
 def test_an_old_name_can_be_run():
