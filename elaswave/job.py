@@ -30,15 +30,15 @@ from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, 
 from elaswave.launch.worker import successor
 from elaswave.reports.sinks import Logger
 from elaswave.run.events import Recorder
-from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.outside_training import OutsideTraining
-from elaswave.script.loop.position import position_for_script
+from elaswave.script.loop.checkpoints.position import position_for_script
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.outside_training import OutsideTraining
 from elaswave.state.checkpoint import folders, kept_file
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
-    from elaswave.script.loop.evaluation import Evaluation
     from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.step import Step
+    from elaswave.script.loop.steps.evaluation import Evaluation
+    from elaswave.script.loop.steps.step import Step
 
 
 def join(
@@ -246,7 +246,7 @@ class Job(Handle, PipelineCalls, FormerNames):
             raise ConfigError(
                 "job.resume_epoch", f"training loop {loop.status.index + 1}", "call it before the first loop"
             )
-        from elaswave.script.loop.checkpoints import loop_to_resume
+        from elaswave.script.loop.checkpoints.saver import loop_to_resume
 
         loop.status.first_index = self.on_main(lambda: loop_to_resume(loop))  # new workers begin with the same loop
         loop.status.has_skipped_epochs = loop.status.first_index > 0
@@ -306,7 +306,7 @@ class Job(Handle, PipelineCalls, FormerNames):
                 evaluation.log(correct=(model(x).argmax(-1) == y).sum())
             accuracy = evaluation.total("correct") / len(test_loader.dataset)
         """
-        from elaswave.script.loop.evaluation import share
+        from elaswave.script.loop.steps.evaluation import share
 
         return share(loop_of(self), loader)
 

@@ -1,6 +1,7 @@
 """Restarts a pipeline from its last step if it has lost its main worker, and no successor can join.
 
-No survivor has run what the script sets up under `if job.is_main:`. `script/loop/main_restart.py` does this for loops.
+No survivor has run what the script sets up under `if job.is_main:`.
+`script/loop/main_worker/main_restart.py` does this for loops.
 """
 
 from contextlib import suppress

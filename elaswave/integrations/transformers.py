@@ -61,7 +61,7 @@ from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.assigned import assigned
 from elaswave.script.legacy.trainer_step_size import keep_step_size
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 

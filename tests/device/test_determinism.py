@@ -154,7 +154,7 @@ def test_a_slower_kernel_is_told_once_and_changes_no_bit(release, numerics, is_t
     for line in lines:  # four passes of 3 s in place of 1 s, and the update
         assert "by 50% of a step (8000 of 16000 ms). --training.numerics=fast" in line
         assert "install flash_attn_3" in line
-    monkeypatch.setattr("elaswave.script.loop.kernels.COUNTED_STEP", 99)
+    monkeypatch.setattr("elaswave.script.loop.gradients.kernels.COUNTED_STEP", 99)
     assert torch.equal(weights, train(f"--training.numerics={numerics}", steps=16))
 
 

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.script.kept import Kept
-from elaswave.script.loop import checkpoints
+from elaswave.script.loop.checkpoints import saver
 from elaswave.state import state_copies
 from elaswave.state.checkpoint import kept_file
 
@@ -60,11 +60,11 @@ def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypat
 
 
 def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: 1 << 36)
+    monkeypatch.setattr(saver, "never_used_memory", lambda device: 1 << 36)
     own = {"training_index": 0, "checkpoints": SimpleNamespace(set_training=lambda number: None)}
     kept, job = Kept(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
     kept.add(nn.Linear(1 << 10, 1 << 10, bias=False).to("pretend"))
-    copy_of = checkpoints.StateSaver(job, kept, dict)._copier()
+    copy_of = saver.StateSaver(job, kept, dict)._copier()
     (weight,) = (one.detach() for one in kept.parameters())
     assert copy_of(weight).device == weight.device
     pretend.limit_memory(pretend.counts().bytes_now)
@@ -79,7 +79,7 @@ def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch:
 @pytest.mark.parametrize("room", [1 << 36, 0])
 def test_a_step_does_not_wait_for_the_copy_of_a_checkpoint(room: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """The device makes the copy if it has room for it."""
-    monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: room)
+    monkeypatch.setattr(saver, "never_used_memory", lambda device: room)
     fetch, behind = state_copies.on_host, list[bool]()
 
     def late(tensor: torch.Tensor) -> torch.Tensor:

@@ -17,7 +17,7 @@ from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import ConfigError
-from elaswave.script.loop.pass_state import PassState
+from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.numerics.sums_by_dtype import NarrowSums, make_sums

@@ -32,7 +32,7 @@ from elaswave.communicator.torch_group import BLOCK_ELEMENTS, TorchGroup, resolv
 from elaswave.config import Collectives, Numerics
 from elaswave.job import Job
 from elaswave.script.kept import Kept
-from elaswave.script.loop.pass_state import PassState
+from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.state.numerics.sums import Sums
 
 DEVICE = torch.device("pretend", 0)

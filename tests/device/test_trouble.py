@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
 from elaswave.errors import PeerLost
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, make_shard
 from elaswave.state.zero.schema import MASTER

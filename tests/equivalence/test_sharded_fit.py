@@ -8,7 +8,7 @@ import pytest
 from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
-from elaswave.script.loop.gradients import NARROWED
+from elaswave.script.loop.gradients.sums import NARROWED
 
 SCRIPT = str(ROOT / "tests/support/memory_script.py")
 

@@ -8,8 +8,8 @@ import pytest
 from support.ranks import Rank, start, worker_id
 
 from elaswave.communicator import tree
-from elaswave.script.loop import main_progress
-from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Wait, relay, route_to
+from elaswave.script.loop.main_worker import main_progress
+from elaswave.script.loop.main_worker.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Wait, relay, route_to
 
 SIZE = tree.FULL_MESH_MAX + 4
 INNER = next(rank for rank in range(1, SIZE) if tree.position_of(rank, SIZE).children)

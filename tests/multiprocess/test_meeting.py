@@ -11,7 +11,7 @@ from support.ranks import Rank, start, worker_id
 from elaswave.communicator import tree
 from elaswave.communicator.link import FrameKind, Link
 from elaswave.core.interim import InterimMembership
-from elaswave.script.loop.meeting import PASSED_TAG, Meetings
+from elaswave.script.loop.membership.meeting import PASSED_TAG, Meetings
 
 SIZE = tree.FULL_MESH_MAX + 4
 INNER = next(rank for rank in range(1, SIZE) if tree.position_of(rank, SIZE).children)

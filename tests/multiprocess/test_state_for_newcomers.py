@@ -7,7 +7,7 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.config import Config
-from elaswave.script.loop.admission import Admission
+from elaswave.script.loop.membership.admission import Admission
 from elaswave.state import states
 
 WEIGHTS = torch.arange(1 << 19)

@@ -15,8 +15,8 @@ from elaswave.continual.classp import CLASSP
 from elaswave.continual.ewc import ElasticSGD, ElasticWeights
 from elaswave.engines.pipeline.handles import ModelHandle, OptimizerHandle
 from elaswave.handles import Handle, PipelineCalls
-from elaswave.script.loop.evaluation import Evaluation
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.evaluation import Evaluation
+from elaswave.script.loop.steps.step import Step
 
 SETUP = """import time
 

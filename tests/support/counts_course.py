@@ -27,7 +27,7 @@ from elaswave.launch.worker import arrival
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Phase, StepPart
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, has_begun
-from elaswave.script.loop import admission
+from elaswave.script.loop.membership import admission
 from elaswave.script.replay.budget import Budget
 
 WORKERS = 4

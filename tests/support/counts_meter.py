@@ -28,8 +28,8 @@ from elaswave.engines.pipeline.rechecks import LayersRechecks
 from elaswave.faults.orders import Orders
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Recorder, StepPart
-from elaswave.script.loop.once import Once
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.once import Once
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.variables import objects
 

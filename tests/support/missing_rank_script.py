@@ -44,7 +44,7 @@ def die_once(step, place, rank=lambda: dist.get_rank()):
 
 
 def die_when_the_job_has_formed():
-    boundaries = import_module("elaswave.script.loop.boundaries").Boundaries
+    boundaries = import_module("elaswave.script.loop.membership.boundaries").Boundaries
     begin = boundaries.begin_training
     boundaries.begin_training = lambda self: begin(self) or die_once(0, "start", lambda: self._member.rank)
 

@@ -10,7 +10,7 @@ import torch
 
 from elaswave.engines.sharded.host_shards import ShardMemory
 from elaswave.engines.sharded.snapshots import Snapshots
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 
 SIZE = int(os.environ["NODE_SIZE"])
 

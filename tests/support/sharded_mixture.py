@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
 from elaswave.engines.sharded import neighbours, restoring, snapshots
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 
 if os.environ.get("GLOO_FOR_NCCL"):
     import support.gloo_for_nccl

@@ -15,8 +15,8 @@ from pathlib import Path
 from elaswave.core.views import WorkerViews
 from elaswave.engines.sharded import transit
 from elaswave.engines.sharded.ahead import RunAhead
-from elaswave.script.loop.admission import Admission
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.membership.admission import Admission
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.inspection import Inspector
 
 if os.environ.get("GLOO_FOR_NCCL"):

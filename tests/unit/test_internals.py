@@ -104,7 +104,7 @@ NOT_RELIED_ON = {
     "launch/agent/output.py": "_stdout_tail _stderr_tail",
     "state/checkpoint/tensors.py": "torch.distributed.checkpoint._fsspec_filesystem:FsspecReader",
     "state/state_copies.py": "_foreach_clone",
-    "script/loop/shared_batches.py": "_c10d_functional",
+    "script/loop/steps/shared_batches.py": "_c10d_functional",
     "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
     "script/variables/objects.py": "_metric_attributes",
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",

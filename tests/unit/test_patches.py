@@ -35,7 +35,7 @@ PARTS = {
     "launch/worker/trial_site.py": "trial-start",
     "launch/write_sandbox/descriptors.py": "write-sandbox",
     "launch/restarts/worker/safe_restarts.py": "atomic-save",
-    "script/loop/main_tasks.py": "main-worker-questions",
+    "script/loop/main_worker/main_tasks.py": "main-worker-questions",
     "script/variables/iterators.py": "script-loop",
     "script/variables/operands.py": "loop-inspection",
     "script/variables/structure.py": "loop-inspection",

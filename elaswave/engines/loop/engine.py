@@ -13,11 +13,11 @@ from elaswave.engines.loop.holders import Holders
 from elaswave.engines.loop.memory import check_fit
 from elaswave.engines.loop.weight_digests import WeightDigests
 from elaswave.script.kept import Kept
-from elaswave.script.loop.assignment import BatchAssignment
-from elaswave.script.loop.checkpoints import StateSaver
+from elaswave.script.loop.checkpoints.saver import StateSaver
+from elaswave.script.loop.checkpoints.state import load_state, state_of
 from elaswave.script.loop.engine import LoopEngine
-from elaswave.script.loop.gradients import Gradients
-from elaswave.script.loop.state import load_state, state_of
+from elaswave.script.loop.gradients.sums import Gradients
+from elaswave.script.loop.steps.assignment import BatchAssignment
 from elaswave.script.optimizer_trials import why_not_alone
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests

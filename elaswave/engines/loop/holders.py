@@ -18,7 +18,7 @@ from elaswave.errors import Unrecoverable
 from elaswave.state import states
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.workers import ActiveWorkers
+    from elaswave.script.loop.membership.workers import ActiveWorkers
 
 Table = list[tuple[str, ...]]  # per parameter, the worker ids of its holders
 

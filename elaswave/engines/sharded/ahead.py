@@ -36,7 +36,7 @@ from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import Notices, worker_log
 from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.script.loop.status import Attempt
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.undo import Undo
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from elaswave.engines.sharded.grid import Grid
-from elaswave.script.loop.assignment import BatchAssignment
+from elaswave.script.loop.steps.assignment import BatchAssignment
 
 
 class RoundAssignment(BatchAssignment):

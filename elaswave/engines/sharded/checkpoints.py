@@ -21,8 +21,8 @@ from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
 from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.errors import ConfigError
-from elaswave.script.loop import checkpoints
-from elaswave.script.loop.state import script_state_of
+from elaswave.script.loop.checkpoints import saver
+from elaswave.script.loop.checkpoints.state import script_state_of
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
@@ -127,7 +127,7 @@ def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Ten
     return replace(first, part=written, num_bytes=sum(outcome.num_bytes for outcome in outcomes))
 
 
-class ShardSaver(checkpoints.StateSaver):
+class ShardSaver(saver.StateSaver):
     """Writes this worker's part of a checkpoint from its snapshot, and reads its shard on a resume."""
 
     in_background = True

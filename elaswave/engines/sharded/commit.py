@@ -17,7 +17,7 @@ from elaswave.engines.sharded.flat_shards import pack_into, pieces_of
 from elaswave.engines.sharded.frozen import FrozenShard, changed_numbers
 from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.shard_versions import ShardVersion
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 from elaswave.state.numerics.digests import Digests
 
 

@@ -20,7 +20,7 @@ from elaswave.engines.sharded.shard_versions import ShardVersion, whole_digest_o
 from elaswave.engines.sharded.snapshots import Snapshots
 from elaswave.engines.sharded.split_state import SplitState, split_state
 from elaswave.engines.sharded.torch_patches import detaching_locally
-from elaswave.script.loop.state import state_of
+from elaswave.script.loop.checkpoints.state import state_of
 from elaswave.state.sharded_leaves import ShardedLeaf
 
 if TYPE_CHECKING:

@@ -61,11 +61,11 @@ from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.run.run_folder import fix_places
+from elaswave.script.loop.checkpoints.state import adopt_position
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.kind import Driver
-from elaswave.script.loop.reduction import SideReport
-from elaswave.script.loop.state import adopt_position
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.reduction import SideReport
+from elaswave.script.loop.steps.step import Step
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.sharded_leaves import replace_marks

@@ -17,7 +17,7 @@ from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.split_state import SplitState
 from elaswave.errors import ConfigError
-from elaswave.script.loop.state import load_state
+from elaswave.script.loop.checkpoints.state import load_state
 from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves
 
 

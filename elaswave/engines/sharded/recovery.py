@@ -17,7 +17,7 @@ from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.restoring import LOST_WITH_HOLDERS, NEEDS_FIRST_SHARDS, have_snapshots
 from elaswave.engines.sharded.split_state import SplitState
 from elaswave.errors import Unrecoverable
-from elaswave.script.loop.state import adopt_position
+from elaswave.script.loop.checkpoints.state import adopt_position
 from elaswave.state.numerics.digests import Digests
 
 ERROR_MAX = 300  # characters of a script's error in a message

@@ -19,7 +19,7 @@ from elaswave.core.replacements import PATIENCE
 from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import Unrecoverable
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import is_of_product
 
 if TYPE_CHECKING:

@@ -57,7 +57,7 @@ from elaswave.integrations.sharding.zero_engine import ZeroEngine, show_distribu
 from elaswave.integrations.sharding.zero_functions import serve_deepspeed
 from elaswave.integrations.sharding.zero_plugin import fill_auto, fill_sizes, read_again, read_plugin
 from elaswave.job import Job, loop_of
-from elaswave.script.loop.main_tasks import JointTask, main_tasks
+from elaswave.script.loop.main_worker.main_tasks import JointTask, main_tasks
 
 WRAPPINGS = {
     None: Wrapping.ROOT_ONLY,

@@ -10,7 +10,7 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.fsdp.dtensors import part_of
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 AUTOMODEL_EXPERTS = Patch(
     name="automodel-experts",

@@ -48,7 +48,7 @@ from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.launch.worker.arrival import starts_as_main
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 AUTOMODEL_RECIPE = Patch(
     name="automodel-recipe",

@@ -11,7 +11,7 @@ from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.script.assigned import assigned
-from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.world import World

@@ -18,8 +18,8 @@ from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.legacy import corrections
-from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.passes import Combine
+from elaswave.script.loop.collectives.passes import Combine
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.world import World

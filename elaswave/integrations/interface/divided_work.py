@@ -15,7 +15,7 @@ from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
 ALL_BATCHES = (

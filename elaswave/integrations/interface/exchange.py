@@ -40,11 +40,11 @@ from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.node_client import given_local_rank, rank_variables
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
-from elaswave.script.loop.last_step import restart_from_last_step
+from elaswave.script.loop.checkpoints.last_step import restart_from_last_step
+from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.main_restart import main_restart
-from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.passes import Combine
+from elaswave.script.loop.main_worker.main_restart import main_restart
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 

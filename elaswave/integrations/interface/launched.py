@@ -48,8 +48,8 @@ from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker, this_work
 from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
 from elaswave.launch.worker.node_client import LOCAL_RANK
 from elaswave.run.run_folder import current_run_folder, has_begun
-from elaswave.script.loop.hints import Hints
-from elaswave.script.loop.shared_batches import has_process_group
+from elaswave.script.loop.checks.hints import Hints
+from elaswave.script.loop.steps.shared_batches import has_process_group
 from elaswave.script.replay.numbers import call_site_of
 
 ACCELERATE_ROLES = Patch(

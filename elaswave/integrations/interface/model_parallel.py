@@ -3,8 +3,8 @@
 from typing import Any
 
 from elaswave.integrations.interface import exchange
+from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.passes import Combine
 from elaswave.state import states
 
 

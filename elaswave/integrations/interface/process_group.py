@@ -37,7 +37,7 @@ from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_
 from elaswave.integrations.interface.world import World
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.script.assigned import assigned
-from elaswave.script.loop.passes import Combine, copy_of
+from elaswave.script.loop.collectives.passes import Combine, copy_of
 from elaswave.state import states
 
 RANK_GROUP = Patch(

@@ -13,7 +13,7 @@ from elaswave.base.topology import View
 from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 LAST_HAS_FAILED = (
     "the last rank has failed, so what the script does under {call} may be incomplete; run that part again"

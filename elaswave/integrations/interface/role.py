@@ -1,6 +1,6 @@
 """Decides which worker is a framework's main process, which logs and writes, and lets another one take over.
 
-`script/loop/main_tasks.py` sees to it that what the main process does alone is done, also if it fails.
+`script/loop/main_worker/main_tasks.py` sees to it that what the main process does alone is done, also if it fails.
 """
 
 import os
@@ -16,7 +16,7 @@ from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 
 class Role:

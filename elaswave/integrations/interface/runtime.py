@@ -21,15 +21,15 @@ from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.legacy.older_runs import planned_steps
-from elaswave.script.loop.checkpoints import marks_for_shapes
+from elaswave.script.loop.checkpoints.position import Position, go_on, position_for_framework
+from elaswave.script.loop.checkpoints.saver import marks_for_shapes
 from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.once import Once
-from elaswave.script.loop.position import Position, go_on, position_for_framework
-from elaswave.script.loop.rank_snapshots import Meeting
-from elaswave.script.loop.round_hooks import END_OF_ROUND, RoundHooks
-from elaswave.script.loop.step import Step
-from elaswave.script.loop.trackers import Trackers
+from elaswave.script.loop.main_worker.trackers import Trackers
+from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.loop.steps.once import Once
+from elaswave.script.loop.steps.round_hooks import END_OF_ROUND, RoundHooks
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.script.variables.objects import class_of_script

@@ -42,7 +42,7 @@ from elaswave.run.run_folder import has_begun
 from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 COMPILED_RANK = "compiled code has read the rank"
 COMPILES_AGAIN = f"{COMPILED_RANK}, so it is compiled again whenever a worker computes a batch of another rank"

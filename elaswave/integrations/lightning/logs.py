@@ -27,8 +27,8 @@ from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.assigned import assigned
-from elaswave.script.loop import trackers
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.main_worker import trackers
+from elaswave.script.loop.steps.step import Step
 
 LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
 EXTREMES: dict[str, Callable[..., float]] = {"max": max, "min": min}

@@ -39,7 +39,7 @@ from elaswave.integrations.sharding.states import (
     write_on_main,
 )
 from elaswave.job import Job
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import Undo
 from elaswave.state.checkpoint import folders, storage, updates

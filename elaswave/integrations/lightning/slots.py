@@ -43,7 +43,7 @@ from elaswave.integrations.lightning.logs import DirectRows, StepLog, update_rol
 from elaswave.integrations.lightning.package import Closure, ClosureResult
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 BATCH_PROGRESS = "epoch_loop.batch_progress"  # keys in the state of the fit loop
 OPTIMIZER_PROGRESS = "epoch_loop.automatic_optimization.optim_progress"

@@ -15,7 +15,7 @@ from elaswave.integrations.lightning.loaders import loader_for_job, of_present_r
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.legacy import step_size
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy

@@ -19,7 +19,7 @@ from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.errors import LaunchError
 from elaswave.integrations.sharding.states import write_on_main
 from elaswave.job import Job, loop_of
-from elaswave.script.loop.main_tasks import JointTask, main_tasks
+from elaswave.script.loop.main_worker.main_tasks import JointTask, main_tasks
 
 SHARDED_EXPORTS = Patch(
     name="sharded-exports",

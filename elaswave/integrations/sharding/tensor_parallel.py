@@ -20,7 +20,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.parallelism import grid_for
 from elaswave.integrations.sharding.request import Groups, Sharding
-from elaswave.script.loop.shared_batches import has_process_group
+from elaswave.script.loop.steps.shared_batches import has_process_group
 
 TENSOR_PARALLEL_MODELS = Patch(
     name="tensor-parallel-models",

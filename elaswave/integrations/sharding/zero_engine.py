@@ -25,7 +25,7 @@ from elaswave.integrations.sharding.exports import write_whole_model
 from elaswave.integrations.sharding.variables import show_plugins
 from elaswave.integrations.sharding.zero_parameters import show_parameters
 from elaswave.job import Job, loop_of
-from elaswave.script.loop.main_tasks import JointTask, main_tasks
+from elaswave.script.loop.main_worker.main_tasks import JointTask, main_tasks
 
 ZERO_ENGINE = Patch(
     name="zero-engine",

@@ -42,7 +42,7 @@ from elaswave.integrations.torchtitan.flex_tiles import use_default_tiles
 from elaswave.job import Job
 from elaswave.launch.unedited.frameworks import replace_class
 from elaswave.launch.worker.arrival import initial_workers, starts_as_main
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 TORCHTITAN_TRAINER = Patch(
     name="torchtitan-trainer",

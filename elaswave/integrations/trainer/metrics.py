@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
 # Logged with an underscore, as metrics are, but they are counts.

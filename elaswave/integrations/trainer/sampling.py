@@ -23,7 +23,7 @@ from elaswave.integrations.trainer.generation import without_generation
 from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, check_same_number
 from elaswave.job import Job
 from elaswave.script.data.batches import digest_with_objects
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 from elaswave.state import states
 
 METHODS = ("get_batch_samples", "_get_num_items_in_batch")

@@ -20,7 +20,7 @@ from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 LOGGED_LOSS = Patch(
     name="logged-loss",

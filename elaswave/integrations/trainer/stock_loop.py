@@ -23,7 +23,7 @@ from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
 from elaswave.job import Job
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.step import Step
 
 STOPS = ("should_training_stop", "should_epoch_stop")
 OTHER_LOOP = "would replace the elastic loop", "change training_step, or use a callback"

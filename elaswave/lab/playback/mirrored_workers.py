@@ -31,8 +31,8 @@ from elaswave.lab.playback.recorded_device import TRACE, polling, replace
 from elaswave.lab.playback.setup import Setup
 from elaswave.lab.playback.trace import Kind
 from elaswave.launch.worker import foreign_launcher
-from elaswave.script.loop import shared_batches
 from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.loop.steps import shared_batches
 from elaswave.state.zero import snapshot_ring
 
 AGREEMENTS_MAX = 200  # in a row

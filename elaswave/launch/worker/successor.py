@@ -2,7 +2,7 @@
 
 The setup is the code before the first batch. A script that asks `is_main` there may open, create or configure anything
 on the answer. So when that worker ends, its launcher starts a *successor*: a process that runs the script from its
-first line, sandboxed, and is told "yes". `script/loop/succession.py` brings it to where the others are.
+first line, sandboxed, and is told "yes". `script/loop/main_worker/succession.py` brings it to where the others are.
 
 Imports no torch: frameworks ask before the script has joined its job.
 

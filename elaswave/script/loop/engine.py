@@ -17,11 +17,11 @@ from elaswave.core.member import Member
 from elaswave.errors import Dismissed, PeerLost, is_failure
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.script.kept import Kept
-from elaswave.script.loop import checkpoints
+from elaswave.script.loop.checkpoints import saver
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.reduction import SideReport
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.steps.reduction import SideReport
+from elaswave.script.loop.steps.step import Step
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
@@ -76,7 +76,7 @@ class LoopEngine(Engine):
         self.loop.report_step(result)
 
     def secure_step(self) -> None:
-        checkpoints.save_if_due(self.loop)
+        saver.save_if_due(self.loop)
         self.loop.files.write_due()
 
     def note_view(self, view: View) -> None:
@@ -101,7 +101,7 @@ class LoopEngine(Engine):
     def save(self, timeout_s: float | None = None) -> None:
         """Save the state when the job is told to stop, and let the script do so in its own way with `on_stop`."""
         loop = self.loop
-        checkpoints.save_last(loop)
+        saver.save_last(loop)
         if self.on_stop is not None and loop.workers.is_first:
             self.stop_advice = self.on_stop()
 

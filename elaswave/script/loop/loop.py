@@ -26,36 +26,36 @@ from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
 from elaswave.script.legacy.corrections import Corrections
-from elaswave.script.loop.accumulation import UnusedGradients
-from elaswave.script.loop.admission import Admission
-from elaswave.script.loop.assignment import BatchAssignment
-from elaswave.script.loop.batch_collectives import BatchCollectives
-from elaswave.script.loop.boundaries import BetweenTrainings, Boundaries
-from elaswave.script.loop.buffers import Buffers
-from elaswave.script.loop.carried_gradients import CarriedGradients
-from elaswave.script.loop.checkpoints import StateSaver
-from elaswave.script.loop.comparison import StateComparison
-from elaswave.script.loop.entry import LoopEntry
-from elaswave.script.loop.files import Files
-from elaswave.script.loop.gradients import Gradients
-from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
-from elaswave.script.loop.kernels import Kernels
+from elaswave.script.loop.buffers.buffers import Buffers
+from elaswave.script.loop.checkpoints.last_step import LastStep
+from elaswave.script.loop.checkpoints.refusals import LateRefusal
+from elaswave.script.loop.checkpoints.saver import StateSaver
+from elaswave.script.loop.checks.comparison import StateComparison
+from elaswave.script.loop.checks.hints import LOOP_PACKAGES, Hints
+from elaswave.script.loop.checks.rechecks import Rechecks
+from elaswave.script.loop.collectives.batch_collectives import BatchCollectives
+from elaswave.script.loop.gradients.accumulation import UnusedGradients
+from elaswave.script.loop.gradients.carried_gradients import CarriedGradients
+from elaswave.script.loop.gradients.kernels import Kernels
+from elaswave.script.loop.gradients.sums import Gradients
 from elaswave.script.loop.kind import LoopKind
-from elaswave.script.loop.last_step import LastStep
-from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.once import Once
-from elaswave.script.loop.optimizer_hooks import OptimizerHooks
-from elaswave.script.loop.ranks import Ranks
-from elaswave.script.loop.rechecks import Rechecks
-from elaswave.script.loop.refusals import LateRefusal
-from elaswave.script.loop.regrouping import Regrouping
+from elaswave.script.loop.main_worker.files import Files
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.succession import as_successor, leader
+from elaswave.script.loop.main_worker.trackers import Trackers
+from elaswave.script.loop.membership.admission import Admission
+from elaswave.script.loop.membership.boundaries import BetweenTrainings, Boundaries
+from elaswave.script.loop.membership.entry import LoopEntry
+from elaswave.script.loop.membership.regrouping import Regrouping
+from elaswave.script.loop.membership.workers import ActiveWorkers, KnownWorkers
+from elaswave.script.loop.ranks.ranks import Ranks
 from elaswave.script.loop.reports import Reports
-from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.status import Cursor, LoopStatus
-from elaswave.script.loop.step import Step
-from elaswave.script.loop.succession import as_successor, leader
-from elaswave.script.loop.trackers import Trackers
-from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
+from elaswave.script.loop.steps.assignment import BatchAssignment
+from elaswave.script.loop.steps.once import Once
+from elaswave.script.loop.steps.optimizer_hooks import OptimizerHooks
+from elaswave.script.loop.steps.sized_steps import Steps
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.inspection import Inspector
 from elaswave.script.replay.replay import Replay, ReplayKind

@@ -17,8 +17,8 @@ from elaswave.state.numerics.digests import Digests
 if TYPE_CHECKING:
     from elaswave.core.member import Member
     from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.step import Step
-    from elaswave.script.loop.workers import ActiveWorkers
+    from elaswave.script.loop.membership.workers import ActiveWorkers
+    from elaswave.script.loop.steps.step import Step
 
 LACKS_STEPS = "the run's events lack some steps"
 

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from elaswave.core.member import Member
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.state.numerics.digests import Digests
 

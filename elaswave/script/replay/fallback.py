@@ -30,7 +30,7 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, exit_report
 from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import has_begun
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.modes import MODE_VARIABLE, Mode, mark
 from elaswave.script.replay.replay import Replay
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.base import omissions
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
-from elaswave.script.loop.sized_steps import Steps
+from elaswave.script.loop.steps.sized_steps import Steps
 from elaswave.script.replay import budget
 from elaswave.script.replay.budget import Budget
 from elaswave.script.replay.journal import Skip

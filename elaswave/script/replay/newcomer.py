@@ -13,7 +13,7 @@ from elaswave.base.patches import Patch
 from elaswave.launch.worker import arrival, understudy
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import StepPart
-from elaswave.script.loop.succession import as_successor
+from elaswave.script.loop.main_worker.succession import as_successor
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:

@@ -30,9 +30,9 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.log import Notices, worker_log
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
-from elaswave.script.loop.passes import copy_of
-from elaswave.script.loop.rank_snapshots import Meeting, SafePoint
-from elaswave.script.loop.succession import as_successor
+from elaswave.script.loop.collectives.passes import copy_of
+from elaswave.script.loop.main_worker.succession import as_successor
+from elaswave.script.loop.ranks.rank_snapshots import Meeting, SafePoint
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.library_objects import has_variables_of_script

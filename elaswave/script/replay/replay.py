@@ -13,8 +13,8 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.assigned import assigned
-from elaswave.script.loop.handover import SuccessorRole
-from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.loop.main_worker.handover import SuccessorRole
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay import journal, modes, numbers
 from elaswave.script.replay.journal import Excerpt, Journal, MissingLines, Skip
 from elaswave.script.replay.modes import Mode

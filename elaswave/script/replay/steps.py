@@ -20,7 +20,7 @@ from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients, is_sharded
 from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
-from elaswave.script.loop.rank_snapshots import Meeting
+from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.inspection import SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
@@ -30,7 +30,7 @@ from elaswave.state import rng_resharding
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.step import Step
+    from elaswave.script.loop.steps.step import Step
 
 GROWTH = 8  # the most that gradients, their sums and an optimizer usually add, as a multiple of the trained weights
 

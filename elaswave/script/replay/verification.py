@@ -18,8 +18,8 @@ from elaswave.base.log import worker_log
 from elaswave.core.identity import digest_of, versions
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
-from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.modes import Mode
 from elaswave.script.replay.replay import Replay

@@ -13,15 +13,15 @@ OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sha
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
-    "integrations job.Job script.loop.step.Step script.loop.kind script.legacy launch.worker.arrival",
+    "integrations job.Job script.loop.steps.step.Step script.loop.kind script.legacy launch.worker.arrival",
     "base config errors run state launch.launch_settings.adopt_timeout",  # utilities, which know no job
     # these install classes
     "launch.worker.import_hooks launch.unedited.frameworks.replace_class launch.unedited.assigned_methods",
-    "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.trackers",
+    "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.main_worker.trackers",
     "script.data.rank_data script.data.order.length_of script.data.batches.digest_with_objects",
     "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.fsdp.dtensors.part_of engines.sharded.state_files.load_unsharded",
-    "links.torch_group.RUNTIME_CONNECT script.kept.is_sharded",
+    "communicator.torch_group.RUNTIME_CONNECT script.kept.is_sharded",
 )
 """Through none of these but the first does an adapter get at a member, a loop or an engine."""
 INSIDE_OF_JOB = {"member", "engine", "_member", "_loop", "_engine", "_has_begun"}

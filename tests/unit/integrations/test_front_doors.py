@@ -17,7 +17,7 @@ from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.default_group import NoStore
 from elaswave.integrations.interface.process_group import RankGroup
 from elaswave.job import Job
-from elaswave.script.loop import evaluation
+from elaswave.script.loop.steps import evaluation
 from elaswave.state.checkpoint.lease import NotOwner
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -39,7 +39,7 @@ def runs(monkeypatch):
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
     found = {"wandb": "first"}
-    monkeypatch.setattr("elaswave.script.loop.trackers.open_run_ids", lambda: dict(found))
+    monkeypatch.setattr("elaswave.script.loop.main_worker.trackers.open_run_ids", lambda: dict(found))
     return found
 
 

@@ -136,7 +136,7 @@ def earlier_release(revision=corrections.DATA):
     with_lanes = lambda *args, keeps_loader_order, **more: Batches(*args, **more)  # noqa: E731
     with (
         mock.patch.object(corrections, "NEWEST", revision),
-        mock.patch("elaswave.script.loop.entry.Batches", with_lanes),
+        mock.patch("elaswave.script.loop.membership.entry.Batches", with_lanes),
     ):
         yield
 

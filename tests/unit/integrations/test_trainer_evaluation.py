@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.trainer.attributes import mark_attributes
-from elaswave.script.loop import passes
+from elaswave.script.loop.collectives import passes
 
 transformers, data_loader = Lazy("transformers"), Lazy("accelerate.data_loader")
 elastic = Lazy("elaswave.integrations.transformers")

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.errors import CorruptState
-from elaswave.script.loop.assignment import BatchAssignment
-from elaswave.script.loop.shared_batches import add_up
+from elaswave.script.loop.steps.assignment import BatchAssignment
+from elaswave.script.loop.steps.shared_batches import add_up
 
 NO_RANKS: Any = SimpleNamespace(whole=0, are_real=False, turn_after_main=0)
 

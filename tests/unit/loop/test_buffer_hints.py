@@ -5,8 +5,8 @@ from unittest import mock
 import pytest
 from torch import nn
 
-from elaswave.script.loop.buffers import Buffers
-from elaswave.script.loop.hints import BUFFERS_OF_FIRST, ONE_OF_ACCUMULATED, Hints
+from elaswave.script.loop.buffers.buffers import Buffers
+from elaswave.script.loop.checks.hints import BUFFERS_OF_FIRST, ONE_OF_ACCUMULATED, Hints
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import torch
 
 from elaswave.base.log import worker_log
 from elaswave.config import Numerics
-from elaswave.script.loop import hints
+from elaswave.script.loop.checks import hints
 from elaswave.state.numerics.scales import compact_bits
 from elaswave.state.numerics.sums import Sums
 

@@ -8,7 +8,7 @@ from support.noisy_kernel import add_noise
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.script.loop.data_flow import DataFlow, find_carried_state
+from elaswave.script.loop.checks.data_flow import DataFlow, find_carried_state
 
 
 class Habits:

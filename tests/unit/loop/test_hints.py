@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.errors import ConfigError
-from elaswave.script.loop.saved_scales import take_scales, with_scales
+from elaswave.script.loop.gradients.saved_scales import take_scales, with_scales
 
 
 def train(updates, zeroes, *, zeroes_before=(), steps=12):

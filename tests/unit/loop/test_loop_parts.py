@@ -16,8 +16,8 @@ from elaswave.config import Numerics
 from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Batches
 from elaswave.script.kept import Kept
-from elaswave.script.loop.gradients import Gradients
-from elaswave.script.loop.shared_batches import NoCommunication, has_process_group
+from elaswave.script.loop.gradients.sums import Gradients
+from elaswave.script.loop.steps.shared_batches import NoCommunication, has_process_group
 from elaswave.state.numerics.scales import BOUND
 from elaswave.state.numerics.sums import Sums
 

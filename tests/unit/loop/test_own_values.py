@@ -19,7 +19,7 @@ from torch import nn
 
 from elaswave.base.device import CPU
 from elaswave.errors import ProtocolError
-from elaswave.script.loop import neighbour_notes, rank_snapshots
+from elaswave.script.loop.ranks import neighbour_notes, rank_snapshots
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture import holders, lists, outbox
 from elaswave.script.variables.own_values import OwnValues, RankValues

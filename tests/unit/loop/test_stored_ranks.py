@@ -6,8 +6,8 @@ import pytest
 from torch import nn
 
 from elaswave.errors import NotElastic
-from elaswave.script.loop import stored_ranks
-from elaswave.script.loop.batch_collectives import BatchCollectives
+from elaswave.script.loop.collectives import stored_ranks
+from elaswave.script.loop.collectives.batch_collectives import BatchCollectives
 
 
 def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_back=True, real_ranks=0):

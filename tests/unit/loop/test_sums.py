@@ -8,7 +8,7 @@ from torch import nn
 
 from elaswave.config import Numerics
 from elaswave.script.kept import Kept
-from elaswave.script.loop.gradients import Gradients
+from elaswave.script.loop.gradients.sums import Gradients
 
 ALONE = SimpleNamespace(size=1, rank=0)
 

@@ -23,9 +23,9 @@ from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
-from elaswave.script.loop.evaluation import share_list
+from elaswave.script.loop.collectives.passes import Attempt, Call, Knowledge, Report, after_pass
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.passes import Attempt, Call, Knowledge, Report, after_pass
+from elaswave.script.loop.steps.evaluation import share_list
 from elaswave.state import rng_resharding
 
 BeforeWork = Callable[[], AbstractContextManager[None]]

@@ -22,8 +22,8 @@ from elaswave.integrations.interface.evaluation import early_weights
 from elaswave.integrations.interface.launched import role, world
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import has_begun
-from elaswave.script.loop.boundaries import BetweenTrainings
-from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.membership.boundaries import BetweenTrainings
 
 ALONE = (
     "every worker computes this evaluation for all ranks, as {why}. Its numbers are the same, but a batch that calls "

@@ -15,7 +15,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 from elaswave.job import Job, loop_of
 from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.loop.evaluation import share_list
+from elaswave.script.loop.steps.evaluation import share_list
 from elaswave.state import rng_resharding
 
 BYTES_PER_S = 3e8  # estimated speed of exchanging outputs

@@ -28,9 +28,9 @@ from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients
 from elaswave.script.legacy import corrections
-from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.kind import Driver, LoopKind
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.steps.idle import batches_of
+from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""The state of a loop, and when it is saved and resumed. Begin with `state`."""

@@ -1,0 +1,141 @@
+"""An unedited script can still go back to its last step after the training, although its later lines change the state.
+
+No replacement gets the state there. So if a collective lacks a rank, all workers restart from that step, and run those
+lines again. A healthy job writes no checkpoint for that.
+
+It keeps the script's variables as the training has left them. If Lightning then loads other weights, as for
+`ckpt_path="best"`, two workers also keep the trained ones in host memory.
+
+docs/replacements.md#after-the-training says when the job can't restart. If a rank has failed before Lightning's
+`predict` then, the survivors divide all data among themselves, and say so.
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.core.ending import error_after_saving
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.loop.checkpoints.state import script_state_of
+from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.script.variables.changes import copy_on_host
+from elaswave.state import state_copies, states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+RUNS_AGAIN = " (what ran between the last step and the training's end runs again, and may count twice)"
+NUM_KEEPERS = 2  # so many of the first workers can write the last step
+Weights = list[tuple[torch.nn.Module, Any]]  # models, each with a state
+
+
+class LastStep:
+    """Keeps what the checkpoint of a finished training needs, and writes it when a failure or an error calls for it.
+
+    Attributes:
+        script_state: the journal and the script's variables as the last step has left them; empty before the
+            training's end, after an early stop, and if the weights had changed by then.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.script_state = dict[str, Any]()
+        self._digest = 0  # of the trained weights
+        self._trained: Weights = []
+        self._object_states = dict[int, Any]()  # by the id of a kept object
+        self._rank_variables = dict[int, bytes]()  # as they were together with these states
+
+    def keep_variables(self) -> None:
+        """Keep the script's variables at the end of a training; the first two workers get those of every rank.
+
+        Collective; raises PeerLost.
+        """
+        loop = self._loop
+        if not (this_worker.is_unedited and loop.ranks.are_several and loop.engine.has_whole_state):
+            return
+        if loop.member.step < loop.epochs.last_step:  # the script has stopped early, and a resumed run would train on
+            return
+        group = loop.workers.group
+        snapshots = loop.ranks.snapshots
+        snapshots.collect(at_safe_point=True, earlier=self._rank_variables)
+        if group.rank < NUM_KEEPERS:
+            snapshots.for_checkpoint = states.send_to(group, snapshots.for_checkpoint, 0, range(1, NUM_KEEPERS))
+        self._digest = loop.kept.digest()
+        if loop.status.weights_digest in ("", f"{self._digest:016x}"):
+            self.script_state = script_state_of(loop, at_safe_point=True)
+
+    def keep_object(self, kept_object: Any) -> None:
+        """Keep the present state of a kept object, and the rank's variables, for checkpoints.
+
+        A framework is about to change them in its last hooks, which a resumed run calls again.
+        """
+        loop = self._loop
+        self._object_states[id(kept_object)] = loop.kept.state_of(kept_object)
+        if loop.ranks.are_several and (loop.ranks.catch_up.is_past_safe_point or not loop.is_catching_up):
+            self._rank_variables = loop.ranks.snapshots.encoded_after_step()
+
+    def keep_weights(self) -> None:
+        """Copy the trained weights to the host's memory, as a framework is about to load others."""
+        workers = self._loop.workers
+        if self.script_state and not self._trained and workers.own_id in workers.ids[:NUM_KEEPERS]:
+            self._trained = self._copy_weights()
+
+    def for_checkpoint(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a checkpoint's content, given the loop's present `state`; what was kept takes the place of that."""
+        pairs = zip(self._loop.kept.objects, state["kept"], strict=True)
+        kept = [self._object_states.get(id(kept_object), present) for kept_object, present in pairs]
+        return state | {"kept": kept} | (self.script_state or script_state_of(self._loop))
+
+    def save(self) -> None:
+        """Write the checkpoint of the last step, unless the script has changed the weights since the training."""
+        loop = self._loop
+        present = self._copy_weights() if self._trained else []
+        try:
+            self._load(self._trained)
+            if not self.script_state or loop.kept.digest() == self._digest:
+                loop.saver.save()
+        finally:
+            self._load(present)
+
+    def _copy_weights(self) -> Weights:
+        kept = self._loop.kept
+        return [(model, state_copies.copy_state(kept.state_of(model), copy_on_host)) for model in kept.modules]
+
+    def _load(self, weights: Weights) -> None:
+        for model, state in weights:
+            self._loop.kept.load_one(model, state)
+
+
+def restart_from_last_step(loop: "Loop | None", why: str, gather: Callable[[Any], list[Any]]) -> None:
+    """Restart all workers from the last step of a finished training; return if that is impossible. Collective.
+
+    Args:
+        loop: that of the training; None if the script has dropped it.
+        why: the reason, for the user.
+        gather: returns a JSON value of each survivor, in the order of the training's workers.
+    """
+    own_report = (
+        [False, False, ""] if loop is None else [_are_all_coming(loop), _can_restart(loop), loop.workers.own_id]
+    )
+    are_coming, can_restart, worker_ids = zip(*gather(own_report), strict=True)
+    remedy = choose_remedy(is_coming=all(are_coming), can_wait=False, can_restart=all(can_restart), can_shrink=True)
+    if loop is None or remedy is not Remedy.RESTART:
+        return
+    if worker_ids[0] == loop.workers.own_id:
+        loop.late_refusal.write_checkpoint()
+    gather("waits for the checkpoint")
+    if all(gather(loop.member.restart.finds_last_step)):
+        loop.member.restart.go_back(why + RUNS_AGAIN, error_after_saving(loop.member, why))
+
+
+def _are_all_coming(loop: "Loop") -> bool:
+    client = loop.member.client
+    return len(client.expected_ranks) >= loop.ranks.size and not client.is_leaving
+
+
+def _can_restart(loop: "Loop") -> bool:
+    """Return whether a restart can begin from the last step, and need not repeat an earlier training of the script."""
+    member = loop.member
+    has_earlier_ones = member.checkpoints.are_on or not member.training_index
+    return bool(loop.last_step.script_state) and has_earlier_ones and member.restart.is_possible

@@ -1,0 +1,402 @@
+"""Decides when a training loop saves its state, what is in the checkpoint, and which one it resumes from."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.base.device import CPU, never_used_memory
+from elaswave.base.device_copies import record_event
+from elaswave.base.log import log
+from elaswave.communicator.group import Group
+from elaswave.config import LOOP_MODEL_NAME
+from elaswave.core.checkpoints import (
+    Content,
+    changed_settings,
+    find_undamaged,
+    optimizer_settings,
+    print_origin,
+    why_other_training,
+)
+from elaswave.errors import ConfigError, ElasWaveError
+from elaswave.launch.unedited import start_seed
+from elaswave.launch.worker import arrival
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.run.event_fields import Checkpoint
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
+from elaswave.script.kept import Kept
+from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
+from elaswave.script.legacy.older_runs import check_step_size
+from elaswave.script.loop.checkpoints.state import inherit_script_state
+from elaswave.script.replay.verification import read_reference
+from elaswave.state import state_copies
+from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
+from elaswave.state.rng_resharding import key_of
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+    from elaswave.script.loop.loop import Loop
+
+
+SEED_SETTING = "torch.manual_seed"
+COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
+
+
+def save_if_due(loop: "Loop") -> None:
+    """Save a checkpoint after a step if one is due, and let the check of resumed runs record the step."""
+    loop.verification.record(is_noisy=loop.gradients.is_noisy)
+    if loop.member.checkpoints.is_due(loop.member.step):
+        loop.verification.note_checkpoint()
+        save_step(loop)
+
+
+def save_step(loop: "Loop") -> None:
+    """Save a checkpoint of the last step, on all workers with the state.
+
+    A missing rank has not ended the step, so the checkpoint is then put off until its replacement has joined.
+    """
+
+    def attempt() -> None:
+        loop.ranks.owes_checkpoint = bool(loop.ranks.missing)
+        if loop.ranks.owes_checkpoint:
+            return
+        if loop.saver.in_background:
+            _write_state(loop, lambda: loop.saver.start_saving(loop.status.weights_digest))
+        else:
+            _save_now(loop)
+
+    loop.workers.run_together(attempt)
+
+
+def save_last(loop: "Loop") -> None:
+    """Save the state when no further step follows, if checkpoints are on and it is not saved yet."""
+    if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, loop.saver.timeout_s):
+        _save_now(loop)
+    loop.member.ownership.check()
+    if loop.workers.is_first:
+        loop.member.checkpoints.drop_older()
+
+
+def _save_now(loop: "Loop") -> None:
+    _write_state(loop, loop.saver.write_last_step)
+    loop.saver.finish_saves(loop.workers.group)
+
+
+def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
+    """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints. Collective."""
+    if loop.ranks.are_several and not loop.ranks.is_waiting:
+        loop.ranks.snapshots.collect()
+    loop.ranks.sharded.collect()
+    with loop.engine.whole_state():
+        if loop.engine.writes_checkpoints:
+            write()
+
+
+def try_folders(loop: "Loop", group: Group | None) -> None:
+    """Test the folders that the job will write to, before a training begins.
+
+    All members of the group call this; raises ConfigError.
+    """
+    writes = loop.workers.has_state and loop.engine.writes_checkpoints and loop.saver.has_part
+    loop.member.folder_trial.run(group, writes=writes)
+
+
+def start_training(loop: "Loop") -> int:
+    """Begin a training in which no member has the state: read a checkpoint, or keep the script's initial state.
+
+    Returns the index of the loop that the state belongs to.
+    """
+    training = loop.member.config.training
+    loop.saver.informs_user = loop.workers.is_first
+    loop.checkpoint_state = loop.saver.resume(
+        loop.cursor.script_seed,
+        None if loop.engine.computes_alone else loop.workers.group,
+        is_reviewed=loop.rechecks.referee.going_back.search is not None,
+    )
+    check_step_size(loop)
+    loop.status.is_initial_worker = True
+    if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
+        loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
+    if loop.checkpoint_state is None:
+        return loop.status.index
+    if loop.status.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.status.first_index:
+        why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
+        raise ConfigError(RESUME_SETTING, str(loop.member.checkpoints.origin), why)
+    inherit_script_state(loop, loop.checkpoint_state)
+    return loop.checkpoint_state["loop"]
+
+
+def loop_to_resume(loop: "Loop") -> int:
+    """Return the index of the loop whose checkpoint the training will resume from, or 0 if there is none.
+
+    The data isn't known yet at this point.
+    """
+    origin = _origin_by_model(loop, loop.saver.damage_of)
+    return 0 if origin is None else kept_file.loop_index_of(origin)
+
+
+def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
+    """Return what the script's data may depend on (see `start_seed`) from the checkpoint that the run will resume.
+
+    This is read before the checkpoint is loaded. The result is empty if there is no checkpoint, or if it can't be used;
+    the first worker reports such a checkpoint.
+    """
+    with suppress(ElasWaveError, OSError):
+        if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
+            return read_manifest(origin).scalars
+    return {}
+
+
+def marks_for_shapes(member: "Member", shapes: set[tuple[int, ...]]) -> Mapping[str, Any] | None:
+    """Return the manifest's scalars of the checkpoint that a model with these parameter shapes will resume, if any.
+
+    This is for an adapter that needs them before the job keeps that model.
+    """
+    with suppress(ElasWaveError, OSError):
+        origin = _origin_for(member, lambda saved: shapes <= {*map(tuple, saved.shapes.values())}, folders.unchecked)
+        return None if origin is None else read_manifest(origin).scalars
+    return None
+
+
+def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | None:
+    """Return the checkpoint to resume from, or None, for callers that don't know the data yet.
+
+    With `auto`, the shapes of the model identify it. `damage_of` checks whether a candidate is damaged.
+    """
+    return _origin_for(loop.member, lambda manifest: _has_model(manifest, loop.kept), damage_of)
+
+
+def _origin_for(member: "Member", has_model: Callable[[Manifest], bool], damage_of: folders.DamageCheck) -> Path | None:
+    """Return the checkpoint to resume from, or None. With `auto`, only one whose manifest `has_model` qualifies."""
+    wanted = member.restart.checkpoint or member.config.checkpoint.resume
+    if wanted != folders.AUTO:
+        return folders.resolve(wanted, member.run_folder, damage_of) if wanted else None
+    model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
+    config = member.config.model_copy(update={"model": model})
+    differs = lambda manifest: "" if has_model(manifest) else "of another model"  # noqa: E731
+    return folders.find_resumable(config, member.run_folder, differs, member.training_index, damage_of)
+
+
+def _has_model(manifest: Manifest, kept: Kept) -> bool:
+    """Return whether a checkpoint has all parameters of the kept models, in the same shapes. It may have more."""
+    shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
+    return all(shapes.get(name) == shape for name, shape in kept.shapes().items())
+
+
+class StateSaver:
+    """Writes the unsharded state, which this worker has, to the job's checkpoints, and reads it to resume.
+
+    Attributes:
+        informs_user: this worker tells the user, for all workers, from which checkpoint they resume.
+        damage_of: checks a checkpoint that the run may resume from; it reads each only once.
+    """
+
+    def __init__(self, member: "Member", kept: Kept, state: Callable[[], dict[str, Any]]) -> None:
+        self._member = member
+        self._checkpoints = member.checkpoints
+        self._kept = kept
+        self._state = state
+        self.informs_user = True
+        self.damage_of = cache(report_damage)
+        member.checkpoints.set_training(member.training_index)
+
+    @property
+    def step(self) -> int:
+        """The step of the state that would be written now."""
+        return self._member.step
+
+    @property
+    def has_part(self) -> bool:
+        """Whether this worker has a part of the state that no other worker writes."""
+        return True
+
+    @property
+    def timeout_s(self) -> float:
+        """The time limit for one checkpoint. The others wait twice as long for this worker."""
+        return self._member.config.elasticity.collective_timeout_s / 2
+
+    def write_last_step(self) -> None:
+        """Write a checkpoint of the last step, unless that was done.
+
+        A full disk or a state that can't be stored doesn't end the training.
+        """
+        step = self._member.step
+        self.wait()
+        if self._checkpoints.saved_step != step:
+            self._checkpoints.write(step, self._write_state)
+
+    def finish_saves(self, group: Group) -> None:
+        """Wait until each of the job's checkpoints is complete or has failed; all members call this."""
+        self._checkpoints.finish_saves(group, self.timeout_s)
+
+    def save(self) -> None:
+        """Write the last step before this worker ends with an error."""
+        self.write_last_step()
+        self._checkpoints.tell_own_problems()
+
+    def write(self, path: Path) -> None:
+        """Write the state where the script wants it; errors are raised."""
+        outcome = self._write_state(path)
+        self._member.recorder.emit(Checkpoint, step=outcome.step, path=str(path), bytes=outcome.num_bytes)
+
+    def _write_state(self, path: Path) -> Outcome:
+        state = self._state()
+        return kept_file.write(state, self._manifest(self._kept.digest(), state), path)
+
+    # -- in the background -------------------------------------------------------------------------------------
+
+    @property
+    def in_background(self) -> bool:
+        """Whether to write periodic checkpoints in the background, from a copy of the state: if it is on a device."""
+        return self._device != CPU
+
+    @property
+    def _device(self) -> torch.device:
+        return next((parameter.device for parameter in self._kept.parameters() if not parameter.is_cpu), CPU)
+
+    def start_saving(self, digest: str) -> None:
+        """Write the state of the last step in the background; `digest`: of all weights, if known."""
+        checkpoints = self._checkpoints
+        step = self._member.step
+        checkpoints.poll()
+        if checkpoints.started_step == step:
+            return  # repeated after the loss of a member
+        if checkpoints.is_writing:
+            checkpoints.note_problem(step)
+        else:
+            checkpoints.start_writing(step, self._snapshot(digest))
+
+    def _snapshot(self, digest: str) -> Content:
+        """Copy the present state, and return a function that writes the copy to a path.
+
+        `digest` is that of all weights in hex, or empty if it must be computed.
+
+        The copy is made on the device, as far as the training never needs that memory, so that the next step neither
+        waits for the host's copy nor changes it.
+        """
+        device = self._device
+        state = self._state()
+        manifest = self._manifest(int(digest, 16) if digest else self._kept.digest(self._member.mesh.read), state)
+        copies = [state_copies.copy_state(state, self._copier())]
+        copied = record_event(device)
+
+        def write_copy(path: Path) -> Outcome:
+            torch.accelerator.set_device_index(device.index)  # every thread has its own
+            stream = torch.Stream(device)
+            stream.wait_event(copied)
+            with stream:
+                host_copy = state_copies.copy_state(copies.pop(), state_copies.on_host)  # frees memory of the device
+            return kept_file.write(host_copy, manifest, path)
+
+        return write_copy
+
+    def _copier(self) -> Callable[[torch.Tensor], torch.Tensor]:
+        """Return a function that copies a tensor on its device while that has unused memory, and else to the host."""
+        member = self._member
+        free_bytes = COPIES_SHARE * never_used_memory(self._device)
+
+        def copy_of(tensor: torch.Tensor) -> torch.Tensor:
+            nonlocal free_bytes
+            if tensor.is_cpu:
+                return tensor.clone()
+            if tensor.nbytes <= free_bytes:
+                free_bytes -= tensor.nbytes
+                with suppress(torch.OutOfMemoryError):  # the free memory may lie in pieces, or another process took it
+                    return tensor.clone()
+                free_bytes = 0
+            member.await_device()  # wait here, where failures are noticed: the blocking copy can't notice them
+            return state_copies.on_host(tensor)
+
+        return copy_of
+
+    def report(self) -> list[Any]:
+        """Return a `SaveReport` for each series of checkpoints, which the other members get in every step."""
+        return [self._checkpoints.save_report()]
+
+    def learn(self, reports: Sequence[Any], *, informs_user: bool) -> None:
+        """Record the progress and the failures of all members' checkpoint writes, given each one's `report`.
+
+        `informs_user`: this is the one worker that prints the warnings about them.
+        """
+        # The reports belong to the step in progress; entry 0 is about the job's own series of checkpoints.
+        self._checkpoints.learn(self._member.step + 1, [report[0] for report in reports], informs_user=informs_user)
+
+    def wait(self) -> None:
+        self._checkpoints.wait(self.timeout_s)
+        self._checkpoints.poll()
+
+    # -- which training it is ----------------------------------------------------------------------------------
+
+    def _manifest(self, digest: int, state: Mapping[str, Any]) -> Manifest:
+        member = self._member
+        manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
+        marks = start_seed.marks() | {key: True for key in (BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY) if key in state}
+        # `state["seed"]` has the job's seed, and then the script's.
+        return replace(manifest, made=self._settings(state["seed"][1]), scalars=marks)
+
+    def _settings(self, script_seed: int) -> dict[str, str]:
+        """Return the optimizer's settings and the script's seed, which a resumed run compares with its checkpoint's.
+
+        The seed is left out unless the script has set it.
+        """
+        return optimizer_settings(self._member) | (
+            {SEED_SETTING: str(script_seed)} if script_seed < SCRIPT_SEED_LIMIT else {}
+        )
+
+    def resume(self, script_seed: int, readers: Group | None, *, is_reviewed: bool = False) -> Mapping[str, Any] | None:
+        """Read the state that a restart goes back to, or that the config says to resume from; None if there is none.
+
+        Args:
+            script_seed: the seed that the script has given to torch.
+            readers: all workers that call this, if others do.
+            is_reviewed: the run repeats steps to search for a wrong one, so its first step gets no further check.
+        """
+        member = self._member
+        wanted = member.restart.checkpoint or member.config.checkpoint.resume
+        if not wanted:
+            if self.informs_user:
+                member.checkpoints.warn_of_others()
+            return None
+        if wanted == folders.AUTO:
+            why_other = partial(self._why_other_training, script_seed)
+            find = partial(folders.find_resumable, member.config, member.run_folder, why_other, member.training_index)
+        else:
+            find = partial(folders.resolve, wanted, member.run_folder)
+        origin = find(self.damage_of) if readers is None else find_undamaged(readers, find, self.damage_of)
+        if wanted == folders.AUTO and self.informs_user:
+            print_origin(origin)
+        this_worker.has_resumed = origin is not None or (member.training_index > 0 and this_worker.has_resumed)
+        if origin is None:
+            return None
+        state = self._read(origin, readers)
+        manifest = read_manifest(origin)
+        state["next_step"] = None if is_reviewed else read_reference(origin)  # a review compares steps itself
+        state["per_step"] = manifest.setting("training", "train_batch_size")
+        for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
+            log.warning(f"resumes with the checkpoint's setting: {text}")
+        self._checkpoints.saved_step = state["step"]
+        member.checkpoints.origin = origin
+        member.checkpoints.origin_step = state["step"]
+        return state
+
+    def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:
+        return kept_file.read(folder)
+
+    def _why_other_training(self, script_seed: int, manifest: Manifest) -> str:
+        """Return why a checkpoint belongs to another training; empty if it fits.
+
+        A checkpoint may have more models, from a later loop. Some scripts have a new seed whenever they start, so the
+        seed tells only a training that has done its last step from another.
+        """
+        same_model = _has_model(manifest, self._kept)
+        settings = self._settings(script_seed)
+        if manifest.step < manifest.setting("training", "steps"):
+            settings.pop(SEED_SETTING, None)
+        return why_other_training(self._member, manifest, settings, same_model=same_model)

@@ -1,0 +1,132 @@
+"""Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+from elaswave.base.log import Notices
+from elaswave.config import Numerics
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.streams import ShardedStream
+from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.loop.buffers.buffers import Buffers
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.script import Script
+from elaswave.state.numerics.scales import compact_bits
+
+COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest is off by more than 1 %
+LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
+UNEVEN_LANES = (
+    "the stream is read in lanes, each of which starts over by itself, and {imbalance}. Samples of shorter lanes are "
+    "repeated before those of longer ones have come once, so the training may skip some. {remedy}; "
+    "see docs/loop.md#streams"
+)
+EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write one loop for each pass"
+NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"
+BUFFERS_OF_FIRST = "broadcast_buffers=False has no effect: after each step, every rank has the buffers of rank 0"
+ONE_OF_ACCUMULATED = (
+    "forward() changes the buffer {} in every batch, but a step keeps only the change by the first of rank 0's "
+    "accumulated batches. If that matters, don't accumulate"
+)
+
+
+class Hints:
+    """Warns once per topic, on the main worker, where a loop probably doesn't do what its author means.
+
+    Most hints are only for scripts that call `job.steps` themselves, as the remedies are for these.
+    """
+
+    expects_own_buffers: ClassVar[bool] = False  # the script has told DDP not to broadcast its buffers
+
+    def __init__(self, kept: Kept, script: Script, status: LoopStatus) -> None:
+        self._kept = kept
+        self._script = script
+        self._status = status
+        self.notices = Notices()  # of this worker; also for topics that the main one may not come across
+        self._is_for_script = True
+
+    def begin_loop(self) -> None:
+        """Find out whether the script calls `job.steps` itself, or an adapter does so for it."""
+        modules = (frame.f_globals.get("__name__", "") for frame in self._script.frames())
+        caller = next((module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job"))), "")
+        self._is_for_script = not caller.startswith("elaswave.")
+
+    def is_due(self, topic: str) -> bool:
+        """Return whether `tell` would warn of this topic, so that a caller can skip a costly check otherwise."""
+        return self._is_for_script and self.notices.is_due(topic) and bool(self._status.is_main)
+
+    def tell(self, topic: str, text: str) -> None:
+        """Warn once of a topic, if the script calls `job.steps` itself."""
+        if self._is_for_script:
+            self.tell_any_script(topic, text)
+
+    def tell_any_script(self, topic: str, text: str) -> None:
+        """Warn once of a topic, also if a framework runs the script's loop."""
+        if self._status.is_main:
+            self.notices.tell(topic, text)
+
+    def tell_of_counters(self, paths: Sequence[str]) -> None:
+        """Warn that these values of the script change with every batch that it computes, as a sum of losses does."""
+        if paths:
+            text = (
+                f"the loop over a step's batches changes {format_paths(paths)}, and each worker sees only its own "
+                "batches there. For sums and means over all, use step.log(name=value) in that loop, and "
+                "step.total(name) or step[name] after it"
+            )
+            self.tell("counted", text)
+
+    def tell_of_uneven_lanes(self, batches: Batches) -> None:
+        """Warn if a stream is read in lanes (groups of its shards) of unequal length, so that some samples repeat."""
+        stream = batches.stream
+        if isinstance(stream, ShardedStream) and stream.imbalance:
+            remedy = EVEN_LANES if self._is_for_script else NEW_RUN
+            self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance, remedy=remedy))
+
+    def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
+        """Warn if a step has so many batches that compact gradient sums keep too few bits."""
+        if numerics is Numerics.COMPACT and (bits := compact_bits(num_batches)) < COMPACT_BITS_MIN:
+            text = (
+                f"with {num_batches} batches in a step, compact sums keep only {bits} bits of each tensor's largest "
+                "gradient, so its small gradients are rounded coarsely. Use fewer and larger batches, or "
+                "--training.numerics=exact; fast numerics need no more memory, but are not bitwise reproducible"
+            )
+            self.tell_any_script("compact", text)
+
+    def tell_of_idle_workers(self, workers: int, batches: int) -> None:
+        if batches < workers:
+            text = (
+                f"{workers - batches} of {workers} workers have nothing to compute, as a step has {batches} of the "
+                f"loader's batches: give job.steps(..., batches_per_step={workers}) or more"
+            )
+            self.tell("idle", text)
+
+    def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int, ranks: int) -> None:
+        """Warn of buffers that every batch changes, if a step loses some of the changes that one rank would keep."""
+        refs = buffers.changing_without_rule
+        if self.expects_own_buffers and ranks > 1 and (refs or buffers.statistics):
+            self.tell_any_script("broadcast", BUFFERS_OF_FIRST)
+        if refs and num_batches > ranks and self.notices.is_due("buffers") and self._status.is_main:
+            names = [self._kept.name_of_buffer(ref) for ref in refs]
+            text = (
+                f"forward() changes the buffers {format_paths(names)} in every batch, and a step keeps only what the "
+                f"first of its {num_batches} batches has left there. Say how to combine the batches: "
+                f'job.keep(model, buffers={{"{names[0]}": "mean"}}), or "sum" for a count, or "first"'
+            )
+            self.tell_any_script("buffers", text if self._is_for_script else ONE_OF_ACCUMULATED.format(names[0]))
+
+    def tell_of_nonfinite_weights(self, step: int) -> None:
+        """Warn if a weight is NaN or infinite after a step whose loss or gradients were not finite.
+
+        The weights are checked first, as a GradScaler or the script may have left the step out.
+        """
+        if not self.is_due("nan"):
+            return
+        for name, parameter in self._kept.named_parameters().items():
+            if not is_sharded(parameter) and not parameter.isfinite().all():
+                text = (
+                    f"{name.partition('.')[2]} is nan or infinite after step {step}, whose loss or gradients "
+                    "were not finite. The loop continues, as in plain torch: to skip such steps, call "
+                    "optimizer.step() only if clip_grad_norm_(...).isfinite()"
+                )
+                self.tell("nan", text)
+                return

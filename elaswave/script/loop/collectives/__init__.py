@@ -1,0 +1,1 @@
+"""The collectives that a script calls in its batches. Begin with `batch_collectives`."""

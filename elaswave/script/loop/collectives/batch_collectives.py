@@ -1,0 +1,423 @@
+"""The collectives that a framework's script calls in the batches of a step. They return the values of all ranks.
+
+A round has one batch for each rank. While each rank has a worker, these exchange the values as they come. Otherwise a
+worker computes the batches of several ranks one after another, and the step takes further `passes`.
+A model-parallel group counts as one rank here, and each of its workers gives the same value.
+"""
+
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.errors import PeerLost
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.assigned import assigned
+from elaswave.script.loop.collectives.passes import (
+    CERTAIN,
+    Attempt,
+    Call,
+    Combine,
+    Knowledge,
+    Report,
+    Result,
+    after_pass,
+)
+from elaswave.script.loop.collectives.stored_ranks import StoredRanks
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class RoundPosition(NamedTuple):
+    """The round in which a collective is called, and whether that is before the work of its batch.
+
+    With `precedes_batch` it comes behind the backward pass of the batch before, or in a hook that runs once in a step.
+    The pauses for hooks between rounds count as the rounds -1, -2 and so on.
+    """
+
+    round: int
+    precedes_batch: bool = False
+
+
+COUNTS = RoundPosition(-sys.maxsize)
+
+
+@dataclass(slots=True)
+class OpenBatch:
+    """The batch that the script is computing, with the collectives that it has called so far.
+
+    Attributes:
+        is_own: the other ranks need this batch's values. Otherwise it repeats a batch, as for a check.
+        has_begun: the script has come to the batch's work.
+        is_cut_short: the script has left out the batch's backward pass.
+        is_between_rounds: only the hooks before the batch run, once on every worker.
+    """
+
+    number: int
+    is_own: bool
+    has_begun: bool = False
+    is_cut_short: bool = False
+    is_between_rounds: bool = False
+    attempts: dict[RoundPosition, Attempt] = field(default_factory=dict)
+
+
+class BatchCollectives:
+    """Answers the collectives in a step's batches, and decides whether wrong guesses need a further pass.
+
+    Attributes:
+        round_size: the number of ranks in these collectives, once all workers know that batches call any; 0 before.
+            The calls say it, not `LoopKind`, as a loop over `job.steps` may call a framework's collectives, too.
+        were_imitated: the release that has written the checkpoint of this run only imitated these collectives.
+        has_called: the present batch has called a collective.
+        has_guessed: a batch of the present pass has got a guess.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.round_size = 0
+        self.were_imitated = False
+        self.has_called = False
+        self.has_guessed = False
+        self._are_of_script = False  # the script's own code calls collectives, and may keep their results
+        self._own_round_size = 0  # like `round_size`, but as seen by this worker alone
+        self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
+        self._stored_ranks = StoredRanks(loop)
+        self._batch: OpenBatch | None = None
+        self._knowledge = dict[RoundPosition, Knowledge]()
+        self._reports = dict[int, Report]()  # of this worker's own batches, by number
+        self._has_guessed_wrong = False  # in any pass
+        self._is_repeated = False
+        self._has_results = False  # `_knowledge` has the results of all rounds of this step
+        self._num_pauses = 0  # how often the present pass has paused between rounds to run hooks
+        self._pauses_before_work: int | None = None  # that number when the pass's latest batch began its work
+        self._has_passed = False  # at least one pass has ended
+        self._failed_at = -1  # `workers.agreements` at the last failure; equal to it until that pass ends
+
+    # -- the course of a pass ----------------------------------------------------------------------------------
+
+    @property
+    def are_called(self) -> bool:
+        """Whether all workers know that batches call collectives."""
+        return self.round_size > 0
+
+    @property
+    def row_size(self) -> int:
+        """The number of consecutive batches that give the script the same results of collectives.
+
+        It is `round_size` if the script's own code calls collectives in batches, and otherwise 1.
+        """
+        return self.round_size if self._are_of_script else 1
+
+    @contextmanager
+    def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
+        """Answer the collectives of this batch within the context, and keep its calls for `review` if it `is_own`."""
+        self._batch = batch = OpenBatch(number, is_own)
+        try:
+            yield
+        finally:
+            self._batch = None
+        if is_own:
+            of_work = (attempt for place, attempt in batch.attempts.items() if not place.precedes_batch)
+            self._reports[number] = Report(
+                [call for attempt in of_work for call in attempt.calls], not batch.is_cut_short
+            )
+
+    @contextmanager
+    def between_rounds(self, number: int) -> Iterator[None]:
+        """Answer the collectives of the hooks that all workers call before the round of this batch."""
+        self._num_pauses += 1
+        with assigned(self, _batch=OpenBatch(number, is_own=False, is_between_rounds=True)):
+            yield
+
+    def begin_work(self) -> None:
+        """Record that the script begins the batch's own computation, as opposed to the hooks before it.
+
+        If collectives may return guessed results, the script's variables are saved before the pass's first batch, so
+        that the effects of a wrong guess can be undone.
+        """
+        if self._batch is None:
+            return
+        self._batch.has_begun = True
+        may_guess = self._are_of_script or not self._has_passed
+        if (
+            may_guess
+            and self._pauses_before_work is None
+            and not (self._loop.ranks.are_real and self._loop.ranks.whole)
+        ):
+            self._loop.script.snapshot_before_pass()
+        self._pauses_before_work = self._num_pauses
+
+    @property
+    def only_gathers_values(self) -> bool:
+        """Whether the present pass is unlikely to count, so that its batches may be `cut_short`.
+
+        All workers find the same, as those of a sharded model need each other for a backward pass.
+        """
+        loop = self._loop
+        is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
+        lacks_workers = len(loop.workers.ids) != self.round_size * loop.assignment.partners
+        return (
+            self._has_guessed_wrong
+            and self._batch is not None
+            and is_first
+            and lacks_workers
+            and not loop.must_check_determinism
+        )
+
+    def cut_short(self) -> bool:
+        """Return whether the present batch may leave out its backward pass, and record that it does.
+
+        It may only if it has called a collective.
+        """
+        assert self._batch is not None
+        self._batch.is_cut_short = self.has_called
+        return self.has_called
+
+    def begin_anew(self, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
+        """Forget the calls of this pass, as its batches are computed again.
+
+        `knowledge` is what `review` has returned, if a wrong guess is the reason.
+        """
+        self._forget_calls()
+        self._is_repeated = True
+        if knowledge is None:
+            self._doubt_results()
+        else:
+            self._knowledge |= knowledge
+
+    def end_pass(self) -> None:
+        """Forget the calls of a finished pass, and keep its results as the next pass's guesses.
+
+        A guess answers a collective for which the other ranks' values aren't known yet.
+        """
+        self._forget_calls()
+        self._doubt_results()
+        self._is_repeated = False
+        self._has_results = False
+        self._pauses_before_work = None
+        self._num_pauses = 0
+        self._has_passed = True
+        self._loop.script.forget_pass()
+
+    def _forget_calls(self) -> None:
+        self._reports = {}
+        self.has_guessed = False
+        this_worker.guessed_call = ""
+
+    def _doubt_results(self) -> None:
+        """Mark all known results of collectives as uncertain, so that they serve only as guesses to be checked."""
+        self._knowledge = {place: Knowledge(known.results) for place, known in self._knowledge.items()}
+
+    # -- a call ------------------------------------------------------------------------------------------------
+
+    @property
+    def is_between_batches(self) -> bool:
+        """Whether the script has ended the work of a batch, and not begun that of the next."""
+        return self._batch is None or not self._batch.has_begun
+
+    def note_script_call(self, call: str) -> None:
+        """Record that the script's own code has called a collective in a batch, and so may keep its result."""
+        self._has_script_called = True
+        if "gather" in call.partition(" ")[0]:
+            self._stored_ranks.note_gather()
+
+    def gather(self, call: str, value: Any, size: int, combine: Combine | None = None) -> list[Any] | None:
+        """Return the values of all `size` ranks for a collective in a batch; guesses if they can't be exchanged now.
+
+        `call` begins with the collective's name, and `value` is this rank's part. Returns None if the call is no part
+        of a batch's work, and the others can't answer it. With `combine`, exchanged values are replaced by its result.
+        """
+        batch = self._batch
+        if batch is None:
+            return None
+        name = call.partition(" ")[0]
+        round_number = -self._num_pauses if batch.is_between_rounds else batch.number // size
+        place = RoundPosition(round_number, precedes_batch=not batch.has_begun)
+        attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
+        self._own_round_size = size
+        self.has_called |= batch.has_begun
+        while len(attempt.calls) == self._known(place).num_certain and self._can_exchange(batch, size):
+            if (values := self._exchange(name, value)) is not None:
+                result = Result(name, values if combine is None else [combine(values)])
+                self._knowledge[place] = self._known(place).with_result(result)
+        known = self._known(place)
+        is_repetition = self._has_results and batch.has_begun and not batch.is_own
+        attempt.knowledge = known._replace(num_certain=len(known.results)) if is_repetition else known
+        if len(attempt.calls) >= attempt.knowledge.num_certain:
+            if not batch.has_begun:
+                return None
+            self.has_guessed |= batch.is_own
+            this_worker.guessed_call = call
+        return attempt.gather(name, value)
+
+    def gather_counts(self, own_counts: list[Any]) -> list[Any]:
+        """Return the counts that real ranks exchange before their batches; none if some ranks are given up.
+
+        They are logged like a collective's result, for a replacement that joins later in the pass.
+        """
+        while self._loop.ranks.are_several and not self._known(COUNTS).num_certain:
+            if (values := self._exchange("counts", own_counts)) is not None:
+                self._knowledge[COUNTS] = Knowledge().with_result(Result("counts", values))
+        known = self._known(COUNTS)
+        return [count for result in known.results[: known.num_certain] for part in result.values for count in part]
+
+    def meet(self, size: int) -> bool:
+        """Wait for all `size` ranks if each has a worker that comes to this place, and return whether they have met.
+
+        Nothing is recorded, so a batch that is computed again needn't make this call.
+        """
+        batch = self._batch
+        if batch is None or batch.number in self._reports:  # only this worker may have a determinism check
+            return False
+        return self._can_exchange(batch, size) and self._exchange("barrier", None) is not None
+
+    @property
+    def is_in_filler(self) -> bool:
+        """Whether the present batch is no part of the step, and only fills its last round."""
+        return self._batch is not None and self._batch.number not in self._loop.assignment.all_batches
+
+    def _known(self, place: RoundPosition) -> Knowledge:
+        return self._knowledge.get(place, Knowledge())
+
+    def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
+        """Return whether a collective of this batch can be exchanged now, so that no guess is needed.
+
+        For that, each of the `size` ranks needs a worker that comes to the same call. Real ranks wait for a missing
+        one.
+        """
+        loop = self._loop
+        assignment = loop.assignment
+        if batch.has_begun and not batch.is_own:
+            return False
+        if loop.ranks.are_several and loop.ranks.whole:
+            return batch.has_begun or not loop.script.will_put_back
+        has_all = len(loop.workers.ids) == size * assignment.partners and not loop.ranks.is_pass_void
+        if not (loop.ranks.are_several or (has_all and self._failed_at != loop.workers.agreements)):
+            return False
+        if batch.is_between_rounds:
+            return True
+        num_batches = len(assignment.all_batches)
+        if num_batches % size and not assignment.num_fillers:
+            return batch.has_begun and batch.number // size < num_batches // size
+        if batch.has_begun:
+            return True
+        has_worked_in_round = self._pauses_before_work == self._num_pauses
+        is_shown = not loop.script.will_put_back if loop.script.is_batchwise else not has_worked_in_round
+        return is_shown and not (self._is_repeated or loop.ranks.whole)
+
+    def _exchange(self, name: str, value: Any) -> list[Any] | None:
+        """Try to exchange a collective's values with all ranks, and return them; None if a rank has failed.
+
+        This needs no agreement: a real rank that is interrupted, or comes later, gets the result from another one.
+        """
+        loop = self._loop
+        if loop.ranks.missing:
+            loop.ranks.wait()
+            return None
+        try:
+            with loop.replay.unrecorded():
+                pairs = loop.ranks.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
+        except PeerLost:
+            if loop.ranks.are_several:
+                loop.workers.recover()
+            else:
+                self._failed_at = loop.workers.agreements  # the job recovers after the batch
+                loop.engine.note_loss()
+            return None
+        return [part for _, part in pairs[:: loop.assignment.partners]]
+
+    # -- when all batches are computed -------------------------------------------------------------------------
+
+    def report(self) -> list[Any] | None:
+        """Return this worker's input to `review`; None if it knows of no collectives in batches."""
+        has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
+        size = self.round_size or self._own_round_size
+        if not size:
+            return None
+        return [size, self._has_script_called, has_guesses, self._stored_ranks.report(), self._has_results]
+
+    def review(self, reports: Sequence[Any]) -> dict[RoundPosition, Knowledge] | None:
+        """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
+
+        Returns what is known for a further pass if the batches must be computed again; otherwise None. Collective;
+        raises PeerLost.
+        """
+        if not any(reports):
+            return None
+        sizes, of_script, guessed, stored_ranks, _ = zip(*filter(None, reports), strict=True)
+        self._stored_ranks.review(stored_ranks)
+        has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
+        self._learn(max(sizes), any(of_script))
+        knowledge = self._gather_round_results() if any(guessed) else {}
+        self._has_results = True
+        is_wrong = not all(known.is_final for known in knowledge.values())
+        self._has_guessed_wrong |= is_wrong
+        if is_wrong or has_shown_too_much:
+            return knowledge
+        self._knowledge |= {place: Knowledge(known.results) for place, known in knowledge.items()}
+        return None
+
+    def _learn(self, size: int, are_of_script: bool) -> None:
+        self.round_size = max(self.round_size, size)
+        self._are_of_script |= are_of_script
+
+    def _gather_round_results(self) -> dict[RoundPosition, Knowledge]:
+        """Gather the calls of all batches, and return each round's results and how many are certain. Collective."""
+        loop = self._loop
+        own = {
+            number: [[[*call] for call in calls], finished] for number, (calls, finished, _) in self._reports.items()
+        }
+        reports = {
+            number: Report([*map(Call._make, calls)], finished)
+            for of_worker in states.all_gather(loop.workers.group, own, loop.member.device)
+            for number, (calls, finished) in of_worker.items()
+        }
+        knowledge = dict[RoundPosition, Knowledge]()
+        for first in loop.assignment.all_batches[:: self.round_size]:
+            of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.round_size)]
+            knowledge[RoundPosition(first // self.round_size)] = after_pass(of_round)
+        return knowledge
+
+    # -- members come and go -----------------------------------------------------------------------------------
+
+    def state(self) -> list[Any]:
+        """Return what new members, and the other members in a recovery, must know about these collectives."""
+        return [self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
+
+    def load(self, state: Sequence[Any]) -> None:
+        self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
+
+    def recover(self, of_members: Sequence[Sequence[Any]]) -> None:
+        """Merge the `state` of all members after a failure.
+
+        Unless ranks wait, the members may be at any batches and know different results, so these become guesses.
+        """
+        for size, are_of_script, has_guessed_wrong, _ in of_members:
+            self._learn(size, are_of_script)
+            self._has_guessed_wrong |= has_guessed_wrong
+        self._failed_at = self._loop.workers.agreements
+        if not self._loop.ranks.are_several:
+            self._doubt_results()
+
+    def log(self) -> list[Any]:
+        """Return the certain results of the present pass, for a real rank that lacks some."""
+        certain = ((place, known.results[: known.num_certain]) for place, known in self._knowledge.items())
+        return [[*place, *result] for place, results in certain for result in results]
+
+    def adopt_log(self, log: Sequence[Any]) -> None:
+        """Replace the known results of this pass's collectives by those of another worker's `log`."""
+        self._knowledge = {}
+        for number, precedes_batch, name, values in log:
+            place = RoundPosition(number, precedes_batch)
+            self._knowledge[place] = self._known(place).with_result(Result(name, values))
+
+
+def have_all_results(reports: Sequence[Any]) -> bool:
+    """Return whether batches that were repeated for a check had the true values of other ranks, if they needed any.
+
+    `reports` has each worker's `BatchCollectives.report`.
+    """
+    return all(report[-1] for report in reports if report)  # the last field is `_has_results`

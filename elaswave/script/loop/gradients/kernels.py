@@ -1,0 +1,172 @@
+"""The deterministic kernels of a loop: which attention its run has, what that costs, and operations without one."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from elaswave.base.device import CPU
+from elaswave.base.log import worker_log
+from elaswave.core.member import Member
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.kept import Kept
+from elaswave.script.loop.gradients.saved_scales import take_attention
+from elaswave.script.loop.membership.workers import ActiveWorkers
+from elaswave.script.loop.status import LoopStatus
+from elaswave.state.numerics import attention, overrides
+from elaswave.state.numerics.attention_price import CallCounter, describe_price
+from elaswave.state.numerics.exemptions import exemptions
+from elaswave.state.numerics.threads import is_strictness_ours
+
+ATTENTION = "attention"  # key in the states and positions of a run that has another one than torch's own
+COUNTED_STEP = 6  # of this process: the compiler is done by then, and step 4 has computed a batch twice
+OTHER_ATTENTION = (
+    "the run has computed its attention with {name}, which {problem}. This worker takes torch's own, so the last "
+    "digits differ from here on; to keep them, install {package} as it was"
+)
+UNUSABLE_ATTENTION = "{package} {problem}, so the run takes torch's slower deterministic attention"
+EXEMPTED = (
+    "{name} has no deterministic kernel, and runs as under torchrun. The job stays elastic, but its results are not "
+    "bitwise reproducible: a failure, or another run, may change the last digits"
+)
+
+
+class Kernels:
+    """Chooses a run's deterministic attention, and warns of its cost and of operations that aren't deterministic.
+
+    Attributes:
+        attention: the run's implementation of attention, such as FA3; empty for torch's or the script's own.
+    """
+
+    def __init__(
+        self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus, on_noise: Callable[[], None]
+    ) -> None:
+        self._member = member
+        self._kept = kept
+        self._workers = workers
+        self._status = status
+        self._on_noise = on_noise
+        self.attention = ""
+        self._loaded_attention = ""
+        self._num_steps = 0
+        self._counter: CallCounter | None = None
+        self._counted_since = 0.0, 0  # the time and the membership epoch at which counting began
+        self._exempted = ""  # the first operation without a deterministic kernel that this worker has run
+        self._has_told_of_exempted = False
+        exemptions.on_use = self._note_exempted
+
+    def begin_loop(self) -> None:
+        """Note which attention the script's loaded optimizer states name, for `begin_run`.
+
+        In an unedited script, also let operations run that have no deterministic kernel.
+        """
+        self._loaded_attention = take_attention(self._kept.optimizers)
+        if this_worker.is_unedited:
+            exemptions.install()
+
+    def close(self) -> None:
+        self._stop_counting()
+        attention.deactivate()
+        self.attention = ""
+        exemptions.on_use = None
+
+    # -- a run keeps the attention with which it has begun ---------------------------------------------------------
+
+    def begin_run(self, *, has_loaded_scales: bool) -> None:
+        """Choose the attention for a run that begins without a saved position.
+
+        If the script has loaded optimizers that `job.save` has written, it is the one that they name.
+        """
+        if has_loaded_scales:
+            self._adopt(self._loaded_attention)
+            return
+        name = attention.installed_for(self._member.device)
+        if (problem := self._activate(name)) and self._workers.is_first:
+            worker_log.warning(UNUSABLE_ATTENTION.format(package=attention.PACKAGES[name], problem=problem))
+
+    def marks(self) -> dict[str, str]:
+        """Return the entry for a state or a position that names the run's attention, unless that is torch's own.
+
+        A new worker or a later run gives it to `adopt_marks`.
+        """
+        return {ATTENTION: self.attention} if self.attention else {}
+
+    def adopt_marks(self, saved: Mapping[str, Any]) -> None:
+        self._adopt(saved.get(ATTENTION, ""))
+
+    def _adopt(self, name: str) -> None:
+        """Switch to the attention that a saved run has used, and warn if this worker can't have it."""
+        if (problem := self._activate(name)) and (self._workers.is_first or not self._status.is_initial_worker):
+            package = attention.PACKAGES.get(name, name)
+            worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
+
+    def _activate(self, name: str) -> str:
+        """Switch to an attention implementation, and return why the run can't have it; empty if there is no problem."""
+        if name == self.attention or attention.is_chosen_by_script() or not self._member.is_exact:
+            return ""
+        self._stop_counting()
+        attention.deactivate()
+        problem = name and attention.activate(name, self._member.device)
+        self.attention = "" if problem else name
+        return problem
+
+    # -- its price -------------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """Measure the cost of deterministic kernels once, on the main worker.
+
+        It counts the calls of one step, and times them before the next.
+        """
+        if self._num_steps > COUNTED_STEP or self._status.is_catching_up:
+            return
+        self._num_steps += 1
+        member = self._member
+        now_s = member.recorder.clock.monotonic()
+        if self._num_steps == COUNTED_STEP and self._tells_price():
+            self._counter = CallCounter(member.device, member.recorder.clock)
+            self._counted_since = now_s, member.entered_epoch
+        elif (counter := self._stop_counting()) is not None:
+            began_s, epoch = self._counted_since
+            if epoch == member.entered_epoch:
+                self._tell_price(counter, now_s - began_s)
+            else:  # a recovery has stretched the step
+                self._num_steps = COUNTED_STEP - 1
+
+    def _tells_price(self) -> bool:
+        """Return whether this worker measures and reports how much time the deterministic kernels cost."""
+        is_strict = overrides.ARE_POSSIBLE and is_strictness_ours()
+        return is_strict and self._status.is_main and not this_worker.has_joined_late and self._member.device != CPU
+
+    def _stop_counting(self) -> CallCounter | None:
+        counter = self._counter
+        self._counter = None
+        if counter is not None:
+            counter.stop()
+        return counter
+
+    def _tell_price(self, counter: CallCounter, step_s: float) -> None:
+        """Warn of the time that deterministic kernels add to a step of `step_s` seconds, if that is worth telling."""
+        with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
+            if line := describe_price(counter.price(), step_s, attention.missing_package(self._member.device)):
+                worker_log.warning(line)
+
+    # -- operations without a deterministic kernel -------------------------------------------------------------------
+
+    def _note_exempted(self, name: str, is_on_device: bool) -> None:
+        """Record that an operation without a deterministic kernel has run; on a device, results then count as noisy."""
+        self._exempted = self._exempted or name
+        if is_on_device:
+            self._on_noise()
+
+    def report(self) -> str | None:
+        """Return this worker's first operation without a deterministic kernel; empty if none, None once that was told.
+
+        The other members get it in every pass, as any worker may be the only one with such an operation.
+        """
+        return None if self._has_told_of_exempted else self._exempted
+
+    def learn(self, reports: Sequence[str | None]) -> None:
+        """Take all workers' `report`, and warn once of an operation without a deterministic kernel on any of them."""
+        name = next(filter(None, reports), "")
+        if name and None not in reports and self._workers.is_first:  # None: a worker knows that the user was warned
+            worker_log.warning(EXEMPTED.format(name=name))
+        self._has_told_of_exempted = bool(name) or None in reports

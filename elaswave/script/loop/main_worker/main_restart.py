@@ -1,0 +1,200 @@
+"""If no successor of the main worker can join, all workers restart from the last step, and one as the main worker.
+
+No survivor has run what the script sets up under `if is_main`, so none is told that it is the main worker meanwhile.
+So it is outside of the steps of a sharded model, where a successor can't repeat what the others have done.
+
+No successor can join if three in a row have failed, if one differs from the other workers, if no restarts are left, or
+if the main worker's node is gone and only one worker is left. The survivors then save the last step, also if
+checkpoints are off; a pipeline without checkpoints does so only with `checkpoint.save_last`. What follows depends on
+where the main worker has failed:
+
+- In the batches of a framework's script with real ranks, all restart before that step, so nothing is left out.
+- Outside of the steps of a sharded model, all restart at the next barrier, collective or step, and run the lines behind
+  the last step again.
+- In a pipeline, or elsewhere in the training, no worker is the main one until the next step, before which all restart.
+  Outside of a pipeline, a message names the place whose logging or saving is left out.
+- After the training, the job saves when the script asks for the main worker, and ends with the command that resumes. It
+  also ends so if its nodes don't share the checkpoint's folder.
+
+A survivor acts without the setup only where a restart would lose the state or the result that all wait for, and a
+message says so: in `job.on_main`, when the job is told to stop, if the state can't be saved, and after a sharded
+model's job has ended.
+"""
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn
+
+from elaswave.base.log import worker_log
+from elaswave.base.topology import View
+from elaswave.core.collective_backend import gather_json
+from elaswave.core.waiting import Review
+from elaswave.errors import LaunchError, PeerLost
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.successor import NO_SUCCESSOR
+from elaswave.script.loop.main_worker.handover import Handover
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+OUTSIDE_OF_STEPS = (
+    "the main worker has failed outside of the steps of a sharded model, and no other worker has run the script's "
+    "setup as the main one"
+)
+BEHIND_LOOP = ", with what the script has changed since its last loop, although those lines will run again"
+
+
+class MainRestart:
+    """Restarts all workers from the last step when nothing else gives the job a main worker with its setup.
+
+    Attributes:
+        owes_task: this worker leads, and has left a task of the main worker to the restart, which runs those lines
+            again.
+    """
+
+    def __init__(self) -> None:
+        self.owes_task = False
+        self._is_impossible = False  # no restart can work, as the state can't be saved; a survivor stands in
+
+    def lacks_setup(self, view: View) -> bool:
+        """Return whether the job has no worker that has run the script's `if is_main` setup, and none is coming.
+
+        It is False if this worker can stand in: it has skipped no such setup, or a restart is impossible.
+        """
+        return self._has_skipped_setup and not view.main
+
+    @property
+    def _has_skipped_setup(self) -> bool:
+        """Whether this worker has left out setup that only the main worker runs, and a restart could make up for it."""
+        return successor.setup.has_skipped and not (successor.has_main_setup() or self._is_impossible)
+
+    def can_repeat_task(self, loop: "Loop") -> bool:
+        """Return whether the main worker's task at this line can be left to a restart, which runs the line again.
+
+        That is so outside of the steps of a sharded model, if this worker leads without the main worker's setup, and a
+        restart loses nothing.
+        """
+        member = loop.member
+        if loop.engine.computes_alone or loop.is_in_step or not (loop.is_main and self._has_skipped_setup):
+            return False
+        view = member.client.newest_view
+        if not member.restart.is_possible or member.client.is_leaving:
+            return False
+        return not view.main or Handover.of(view, member.run_folder) is not None  # the nodes can save together
+
+    def is_due(self, loop: "Loop") -> bool:
+        """Return whether the job must restart to get a main worker, as seen by the worker that leads a training.
+
+        A worker that is told to stop doesn't restart for a lacking setup, as it may still have to save the model.
+        """
+        member = loop.member
+        if self.owes_task:
+            return True
+        if not self._has_skipped_setup or member.view is None or member.has_finished or member.client.is_leaving:
+            return False
+        return member.restart.is_possible and self.lacks_setup(member.client.newest_view)
+
+    def between_steps(self, loop: "Loop") -> None:
+        """Restart all workers if the job needs that to get a main worker; between steps, or at a training's end.
+
+        Collective; raises PeerLost.
+        """
+        if not any(gather_json(loop.workers.group, loop.is_main and self.is_due(loop))):
+            return
+        if loop.ranks.are_several:
+            loop.ranks.snapshots.collect()
+        elif loop.engine.computes_alone:
+            loop.ranks.snapshots.for_checkpoint = {}  # of a safe point that may lie in the last epoch
+        self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
+
+    def before_meeting(self, loop: "Loop", activity: str) -> None:
+        """Restart all workers before a barrier or collective, if a task of the main worker was left to a restart.
+
+        The script may rely on that task from there on. `activity` describes the call. Raises PeerLost.
+        """
+        if loop.engine.computes_alone or loop.is_in_step or (view := loop.member.view) is None:
+            return
+        may_lack_main = view.successor is not None or loop.boundaries.lacks_ranks  # the same on all
+        if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
+            self._restart_sharded(loop)
+
+    def while_waiting(self, loop: "Loop", review: Review) -> None:
+        """Restart all workers while they wait for rank 0 before a step's update, if no successor of it can join.
+
+        So none of that rank's work is left out. `review` is the present state of the wait. Collective.
+        """
+        ranks = loop.ranks
+        if not ranks.is_waiting or 0 not in ranks.missing:
+            return
+        client = loop.member.client
+        view = client.newest_view
+        # A node retires the rank a moment before the view says that it starts no successor.
+        is_given_up = bool(review.why_over) and view.successor is not None and view.successor.replaces == view.main
+        is_due = self.is_due(loop) or (is_given_up and self._has_skipped_setup and not client.is_leaving)
+        needs_all = ranks.why_unshrinkable or ranks.steering.why_unshrinkable
+        is_due = is_due and not (needs_all and review.why_over)
+        if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
+            ranks.snapshots.collect(at_safe_point=True)
+            caveat = loop.late_refusal.close_open_step()
+            with suppress(PeerLost):
+                self._restart(loop, caveat)
+            raise _error_of(loop, caveat)  # the pass is undone, and can't go on
+
+    def after_training(self, loop: "Loop") -> None:
+        """Save the state and raise LaunchError, when a finished job needs a main worker with its setup and has none.
+
+        A finished job can't restart. Returns if the state can't be saved.
+        """
+        member = loop.member
+        if loop.engine.has_whole_state and not member.has_stopped:
+            loop.late_refusal.write_checkpoint()
+            if member.restart.finds_last_step:
+                error = _error_of(loop, BEHIND_LOOP)
+                worker_log.error(str(error))  # the agent of a finished job names only its first failure
+                raise error
+        self._is_impossible = True
+
+    def _restart(self, loop: "Loop", caveat: str) -> None:
+        """Save the last step, and restart all workers from it. Collective.
+
+        Returns if no worker finds that checkpoint, and raises LaunchError if only some do. `caveat` is a clause for the
+        message, on how the saved state differs from that at the step's end.
+        """
+        member = loop.member
+        group = loop.workers.group
+        if not loop.engine.computes_alone:
+            self._restart_sharded(loop)
+        if loop.workers.is_first and member.step:
+            loop.saver.save()
+        num_coming = member.restart.agree_on_coming(group)  # also waits for the checkpoint
+        finding = gather_json(group, member.restart.finds_last_step)
+        if not any(finding):
+            self._is_impossible = True
+            return
+        if not all(finding):  # the workers of another node would begin at step 1
+            raise _error_of(loop, caveat)
+        loop.waiting.end()
+        if loop.is_main:
+            successor.request_successor()
+        why = f"{NO_SUCCESSOR}; step {member.step} is saved{caveat}" if caveat else NO_SUCCESSOR
+        member.restart.go_back(why, _error_of(loop, caveat), num_coming=num_coming)
+
+    def _restart_sharded(self, loop: "Loop") -> NoReturn:
+        """Restart all workers of a sharded model from the last step's snapshot, one as the main worker. Collective."""
+        group = loop.workers.group
+        client = loop.member.client
+        view = client.newest_view
+        # A node retires the rank a moment before the view says that it starts no successor.
+        is_coming = view.successor is not None and bool(client.coming_ranks or view.successor.replaces != view.main)
+        is_coming = all(gather_json(group, is_coming))
+        if loop.is_main and not is_coming:
+            successor.request_successor()
+        why = OUTSIDE_OF_STEPS if is_coming else NO_SUCCESSOR
+        loop.engine.save_and_restart(why, loop.member.restart.agree_on_coming(group), needs_all=False)
+
+
+def _error_of(loop: "Loop", caveat: str) -> LaunchError:
+    member = loop.member
+    return LaunchError(f"{NO_SUCCESSOR}. The job ends after step {member.step}{caveat}. {member.checkpoints.advice()}")
+
+
+main_restart = MainRestart()

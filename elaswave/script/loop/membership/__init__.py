@@ -1,0 +1,1 @@
+"""How workers enter a loop, get its state, and go on together after a failure. Begin with `boundaries`."""

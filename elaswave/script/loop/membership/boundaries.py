@@ -1,0 +1,476 @@
+"""The places where all workers of a loop meet: at the start of a training, between two steps, and at the end."""
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from elaswave.base.log import worker_log
+from elaswave.communicator.inbox import PendingMessage
+from elaswave.core.ending import exit_status, note_finished
+from elaswave.core.interim import InterimMembership, begin_interim
+from elaswave.core.joining import take_rank
+from elaswave.core.step import change_members, exchange_reports
+from elaswave.core.waiting import poll_peers
+from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
+from elaswave.launch.worker.arrival import launched_workers
+from elaswave.launch.worker.node_client import NodeClient
+from elaswave.script.loop.checkpoints import saver, state
+from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.main_worker.main_restart import main_restart
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.succession import leader
+from elaswave.script.loop.membership.workers import KnownWorkers
+from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.loop.status import Stage
+from elaswave.script.replay.replay import Replay
+from elaswave.script.variables.changes import Changes
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+NAMED_MAX = 3
+SUMS_LACK = (
+    "the job goes on without rank {ranks}, as {why}. Sums that the script keeps for each rank lack its batches; see "
+    "docs/replacements.md#without-a-replacement"
+)
+ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the rest of the script runs without it, too"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BetweenTrainings:
+    """The objects that pass from one training of a script to the next."""
+
+    replay: Replay
+    changes: Changes
+    known_workers: KnownWorkers
+    ready_signals: dict[str, PendingMessage]
+
+
+class BoundaryReport(NamedTuple):
+    """What a worker tells the others at a boundary. After the exchange, each field has the values of all workers."""
+
+    is_hurried: Any
+    are_new_members_ready: Any
+    is_inspection_due: Any
+    awaits_main: Any
+    lacks_values: Any
+    rank_variables: Any
+    sharded_variables: Any
+    has_evaluated: Any
+    main_values: Any
+    steering_finding: Any
+    advances_iterators: Any
+
+
+class Boundaries:
+    """Runs the workers' meetings at the start and end of a training, and between steps, where members change.
+
+    Attributes:
+        is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks
+            out.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._member = loop.member
+        self._workers = loop.workers
+        self._status = loop.status
+        self.is_one_ahead = False
+        self.begins_later_training = False  # the next loop begins a further training, from the first worker's state
+        self._has_started_training = False
+        self._awaits_main = False  # some worker has reported that the job waits for a new main worker
+        self._had_news = False  # the last exchange of reports has told something that a worker must not miss
+
+    # -- the start ---------------------------------------------------------------------------------------------
+
+    def begin_training(self) -> None:
+        """Join the job; or, if this script has trained before, begin the next training together with the others."""
+        member = self._member
+        workers = self._workers
+        is_new_member = member.view is None
+        take_rank(member)
+        if is_new_member:
+            workers.recover("start")
+        elif workers.has_state:
+            self._loop.regrouping.set_members(dict.fromkeys(workers.ids))
+            try:
+                workers.loop_index = workers.run_together(self._meet_for_training)
+            except Dismissed:
+                raise LaunchError(
+                    f"other workers have ended their scripts, and that of rank {member.rank} begins training "
+                    f"{member.training_index + 1}: the number of trainings must be the same on every worker"
+                ) from None
+            self.begins_later_training = self._loop.engine.computes_alone
+
+    def _meet_for_training(self) -> int:
+        """Begin a later training on all members with the state, and return the index of the loop that it goes on from.
+
+        Raises WorkersDiffer if they begin it with different values.
+        """
+        loop = self._loop
+        workers = self._workers
+        training = f"training {self._member.training_index + 1}"
+        self._start_training()
+        rows = workers.gather(
+            f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited_script_state)]
+        )
+        loop_index, first_identity, is_resumed = rows[0]  # the first worker decides
+        for _, identity, _ in rows:
+            if names := [name for name, value in first_identity.items() if identity.get(name) != value]:
+                why = "workers begin it with different values; start every worker with the same"
+                raise WorkersDiffer(", ".join(names[:NAMED_MAX]), training, why)
+        if is_resumed:
+            inherited = states.broadcast(workers.group, loop.inherited_script_state if workers.is_first else None, 0)
+            state.inherit_script_state(loop, inherited)
+        if not loop.engine.computes_alone:
+            self._loop.regrouping.make_groups()  # without new members, which may still replay an earlier training
+            workers.group.barrier()
+            loop.engine.redistribute_state(is_new_view=True)
+        return loop_index
+
+    def _start_training(self) -> None:
+        """Start the training from a checkpoint or from the script's state.
+
+        Only the first worker does so, or all together if each has its own shard of the model.
+        """
+        if not self._loop.engine.computes_alone or (self._workers.is_first and not self._has_started_training):
+            saver.try_folders(self._loop, None if self._loop.engine.computes_alone else self._workers.group)
+            self._workers.loop_index = saver.start_training(self._loop)
+            self._has_started_training = True
+
+    def begin_loop(self, begin: Callable[[], None]) -> None:
+        """Call `begin`, which sets the state that a loop starts with.
+
+        In a later training of an unsharded model only the first worker calls it, and the others get its state.
+        """
+        if not self.begins_later_training:
+            begin()
+            return
+        workers = self._workers
+        engine = self._loop.engine
+        referee = self._loop.rechecks.referee
+        has_begun = False
+
+        def begin_and_send() -> None:
+            """Begin the loop on the first worker, once, and broadcast its state. It is repeated after a failure."""
+            nonlocal has_begun
+            if workers.is_first and not has_begun:
+                self._start_training()
+                begin()
+                has_begun = True  # only now, as a loss in between lets it begin again
+            own_states = [engine.state_to_send(), referee.state()] if workers.is_first else None
+            sent, checks = states.broadcast(workers.group, own_states, 0)
+            if not workers.is_first:
+                engine.adopt_state(sent)
+                referee.join(checks, is_late=False)
+
+        workers.run_together(begin_and_send)
+        self.begins_later_training = False
+
+    # -- between two steps -------------------------------------------------------------------------------------
+
+    def between_steps(self) -> None:
+        """Let members leave and join, until all agree on who computes the next step."""
+        self.is_one_ahead = True
+        if self._loop.ranks.catch_up.enter_awaited_step():
+            self._loop.admission.report_arrival()
+            return
+        self._status.stage = Stage.BETWEEN_STEPS
+        self._until_agreed("continues", self._change_members)
+        self._status.stage = Stage.SCRIPT
+        if self._loop.ranks.owes_checkpoint:
+            saver.save_step(self._loop)
+
+    def after_steps(self) -> None:
+        """Wait behind a loop's last step for the replacements that the code after it needs.
+
+        That code needs a main worker and complete model-parallel groups, too.
+        """
+        loop = self._loop
+
+        def decide(are_new_members_ready: bool) -> bool:
+            must_wait = self._awaits_main or loop.engine.has_vacancy
+            return self._change_members(are_new_members_ready) if must_wait else loop.engine.agree()
+
+        self.is_one_ahead = not loop.epochs.ends_with_data  # a new worker must know that the loop is over
+        has_main = self._member.view is not None and self._member.view.main
+        if self.is_one_ahead and loop.ranks.size > 1:
+            self.between_steps()
+        elif self.is_one_ahead and (has_main or loop.assignment.partners > 1):
+            self._until_agreed("continues", decide, is_last=True)
+        self.is_one_ahead = False
+
+    def _until_agreed(self, activity: str, decide: Callable[[bool], bool], *, is_last: bool = False) -> None:
+        """Exchange the workers' reports and call `decide`, again and again until that returns true. Collective.
+
+        Args:
+            activity: what this worker does, for the error if the others are elsewhere in their scripts.
+            decide: gets whether all new members are ready to join, and returns whether the workers can go on.
+            is_last: this follows the last step of a loop.
+        """
+        while True:
+            self._loop.ranks.wait()
+            if self._status.is_between_steps:
+                self._loop.ranks.choose_mode()
+            try:
+                self._loop.engine.redistribute_state(is_new_view=False)
+                self._loop.admission.report_arrival()
+                if self._loop.engine.is_step_under_way or decide(self._exchange_reports(activity)):
+                    return
+            except PeerLost:
+                if self._have_others_gone_on(is_last=is_last):
+                    return
+
+    def _have_others_gone_on(self, *, is_last: bool) -> bool:
+        """Recover from a failure in an exchange, and return whether others have completed it and found nothing to do.
+
+        With a sharded model they abandon their next step and repeat the exchange, unless this was the loop's last step.
+        """
+        loop = self._loop
+        agreements_before = self._workers.agreements
+        self._workers.recover()
+        if not (loop.engine.computes_alone or is_last) or self._workers.agreements == agreements_before:
+            return False
+        loop.script.main_values.learn({})  # the others went on, so the main worker had no changed values to send
+        return True
+
+    def _exchange_reports(self, activity: str) -> bool:
+        """Exchange the workers' reports at a boundary, act on them, and return whether all new members are ready.
+
+        The reports carry the ranks' variables, the main worker's values, and whether an inspection is due. Collective;
+        raises PeerLost.
+        """
+        loop = self._loop
+        workers = self._workers
+        activity += f" after step {self._member.step}"
+        if workers.loop_index:
+            activity += f" in training loop {workers.loop_index + 1}"
+        snapshots = loop.ranks.snapshots if self._status.is_between_steps and loop.ranks.are_several else None
+        own_note = None
+        if snapshots is not None:
+            may_read = (
+                snapshots.point is None or not loop.epochs.steps_before < self._member.step < loop.epochs.last_step
+            )
+            own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
+        # In a repeated step, the variables are put forward behind that step.
+        has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
+        changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
+        awaits_main = main_tasks.awaits_successor(loop)
+        needs_ranks = awaits_main or loop.ranks.sharded.size
+        is_hurried = loop.engine.is_repeating_step and not needs_ranks
+        are_ready = not is_hurried and loop.admission.are_all_ready()
+        own_report = BoundaryReport(
+            is_hurried=is_hurried,
+            are_new_members_ready=are_ready,
+            is_inspection_due=loop.inspector.is_due(),
+            awaits_main=awaits_main,
+            lacks_values=loop.admission.lacks_values,
+            rank_variables=own_note,
+            sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
+            has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
+            main_values=loop.status.main_id == workers.own_id and changed_values,
+            steering_finding=loop.ranks.steering.finding,
+            advances_iterators=loop.ranks.advances_iterators,
+        )
+        reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
+        of_all = BoundaryReport._make(zip(*reports, strict=True))
+        is_safe_point = snapshots is not None and snapshots.commit_meeting(of_all.rank_variables)
+        self._awaits_main = any(of_all.awaits_main)
+        loop.ranks.steering.learn(of_all.steering_finding)
+        loop.ranks.advances_iterators = any(of_all.advances_iterators)
+        values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
+        loop.script.main_values.learn(values_of_main)
+        if any(of_all.lacks_values):
+            loop.admission.pass_values(of_all.lacks_values)
+            loop.admission.lacks_values = False
+        if has_own_values:
+            loop.ranks.sharded.review(of_all.sharded_variables)
+        loop.rechecks.is_hurried = any(of_all.is_hurried)
+        if loop.rechecks.is_hurried:
+            self._member.agreed_epoch = self._member.entered_epoch
+        are_all_ready = all(of_all.are_new_members_ready)
+        # New members skip the steps up to this inspection.
+        must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
+        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated)
+        if self._awaits_main or not self._status.is_between_steps:
+            loop.engine.wait_for_pending_step()
+        if any(of_all.has_evaluated):
+            loop.comparison.follow_evaluation()
+        if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
+            snapshots.commit_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
+        if must_inspect:
+            loop.inspector.inspect()
+        return are_all_ready
+
+    @property
+    def _has_new_members(self) -> bool:
+        """Whether some members lack the state and could be admitted."""
+        admissible = self._loop.ranks.admissible(self._member.world().members)
+        return not {*self._workers.ids}.issuperset(self._loop.engine.able_to_compute(admissible))
+
+    def _change_members(self, are_new_members_ready: bool) -> bool:
+        """Make one change of the members, or wait a moment for one.
+
+        Returns True if none was to be made, and all agree on that.
+        """
+        member = self._member
+        workers = self._workers
+        engine = self._loop.engine
+        if are_new_members_ready and workers.is_first and len(workers.ids) < member.world().size:
+            member.mesh.announce_progress()  # workers beyond the script's ranks may wait for as long as it trains
+        staying = tuple(worker_id for worker_id in workers.ids if worker_id not in member.leavers)
+        if staying and (complete_handover := engine.hand_over(staying)) is not None:
+            if workers.agree():
+                complete_handover()
+        elif change_members(member):
+            if member.has_left:
+                self._end_script()
+        elif are_new_members_ready and self._has_new_members:
+            self._loop.admission.welcome()
+        elif self._awaits_main:
+            main_restart.between_steps(self._loop)
+            if self._loop.is_main:
+                leader.invite(self._loop)
+            poll_peers(self._member)
+        elif engine.must_wait_for_workers() or self._awaits_ranks():
+            poll_peers(self._member)
+        elif self._had_news:
+            return engine.agree()
+        else:
+            workers.count_agreement()  # whoever was interrupted in the exchange learns its outcome from the count
+            return True
+        return False
+
+    def _awaits_ranks(self) -> bool:
+        """Return whether the job must go on waiting for missing ranks. Collective.
+
+        If the wait is in vain, the job goes on without them, or saves and ends if a collective may steer its training.
+        """
+        loop = self._loop
+        if reason := self._why_ranks_are_needed():
+            review = loop.waiting.review(reason, is_coming=self.is_replacement_coming)
+            why_unshrinkable = loop.ranks.steering.why_unshrinkable
+            remedy = choose_remedy(
+                is_coming=not review.why_over, can_wait=True, can_restart=False, can_shrink=not why_unshrinkable
+            )
+            if remedy is Remedy.WAIT or review.is_stopped:  # the next exchange lets all leave, without a further step
+                return True
+            ranks = ", ".join(map(str, self._missing_ranks()))
+            if remedy is Remedy.END:
+                loop.waiting.end()
+                if loop.ranks.size:
+                    loop.ranks.snapshots.collect()
+                loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
+            goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
+            if goes_on and self._workers.is_first:
+                worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
+        loop.waiting.end()
+        return False
+
+    def _why_ranks_are_needed(self) -> str:
+        """Return why the job must wait here for missing ranks; empty if it needn't.
+
+        Real ranks of an unsharded model are awaited by `Ranks.wait`.
+        """
+        loop = self._loop
+        if not self.lacks_ranks:
+            return ""
+        if self._status.is_between_steps and loop.ranks.sharded.are_awaited:
+            return "the script's loop needs all ranks"
+        if loop.assignment.partners > 1 or loop.status.is_recomputing or self._member.step >= loop.epochs.last_step:
+            return ""
+        if loop.engine.is_repeating_step:
+            return ""
+        if self._status.is_between_steps and loop.ranks.are_awaited_for_start:
+            return "the training is to begin with all ranks"
+        if loop.kind.is_of_framework and self._member.step + 1 == loop.epochs.last_step:
+            return "the training is to end with all ranks"
+        is_steered = loop.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable
+        return "the script may sum the variables of all ranks next" if is_steered else ""
+
+    @property
+    def is_replacement_coming(self) -> bool:
+        client = self._member.client
+        return len(client.newest_view.members) > len(self._workers.ids) or bool(client.coming_ranks)
+
+    @property
+    def lacks_ranks(self) -> bool:
+        """Whether the job has fewer workers than the script's world size, although it was started with enough."""
+        return len(self._workers.ids) < self._loop.kind.world_size <= launched_workers()
+
+    def _end_script(self) -> NoReturn:
+        """End the script of a worker that has left the job.
+
+        If Ctrl-C has stopped the job, this raises Interrupted, so that the script may still save its unsharded model.
+        """
+        member = self._member
+        if member.has_stopped and member.client.is_interrupted and self._loop.engine.computes_alone:
+            member.has_finished = True
+            raise Interrupted(exit_status(member))
+        sys.exit(exit_status(member))
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def end_training(self, *, is_early: bool) -> None:
+        """End the training together with all other workers, after a last checkpoint.
+
+        `is_early`: the script has left its loop before the last step.
+        """
+        member = self._member
+        with suppress(Dismissed):  # the others have finished and left already
+            self._until_agreed("has ended its training", self._save_last)
+        if self.lacks_ranks and self._workers.is_first and self._loop.kind.driver is not Driver.JOB_STEPS:
+            worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
+        if isinstance(member.client, NodeClient):
+            self.stay_for_next_training()
+        else:
+            member.client.finish()
+        note_finished(member, is_early=is_early)
+
+    def _missing_ranks(self) -> list[int]:
+        """Return the ranks of the script's world that have no worker with the state, for messages."""
+        present = {*map(self._member.entered_view.rank_of, self._workers.ids)}
+        return [rank for rank in range(self._loop.kind.world_size) if rank not in present]
+
+    def _save_last(self, _: bool) -> bool:
+        """Write the training's last checkpoint, and return whether no member has failed before all were done.
+
+        If the job still lacks its main worker, it may restart first. This is a `decide` for `_until_agreed`.
+        """
+        if self._awaits_main:
+            main_restart.between_steps(self._loop)
+        self._loop.last_step.keep_variables()
+        saver.save_last(self._loop)
+        return self._workers.agree()
+
+    def stay_for_next_training(self) -> None:
+        """Keep this process in the job after its training has ended, as a further one may follow."""
+        member = self._member
+        loop = self._loop
+        workers = self._workers
+        assert isinstance(member.client, NodeClient)
+        between_trainings = BetweenTrainings(
+            replay=loop.replay,
+            changes=loop.script.changes,
+            known_workers=workers.as_known_workers(),
+            ready_signals=loop.admission.ready_signals,
+        )
+        membership = InterimMembership(
+            training_index=member.training_index + 1,
+            client=member.client,
+            mesh=member.mesh,
+            views=member.views,
+            offer=member.prepare_offer(),
+            last_recovery=member.last_recovery,
+            engine_state=between_trainings,
+            has_state=workers.has_state,
+            successors=(loop.status.main_id, *workers.ids),
+        )
+        begin_interim(membership)
+        member.stays_in_job = True
+        member.has_finished = True

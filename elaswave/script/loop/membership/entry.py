@@ -1,0 +1,297 @@
+"""The way of a worker into a loop: it sets the loop up, replays what it has missed, and joins the others."""
+
+from collections import abc
+from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.config import Denormals
+from elaswave.core.denormals import choose_denormals, unmark_denormals
+from elaswave.errors import ConfigError, NotElastic
+from elaswave.launch import write_sandbox
+from elaswave.launch.unedited import start_seed
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.data import bookmark
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.epochs import BatchPosition, LoopRequest
+from elaswave.script.data.generators import script_variables
+from elaswave.script.data.rank_data import rank_data_of
+from elaswave.script.data.rank_loaders import RankBatches
+from elaswave.script.data.seeds import generators_of
+from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
+from elaswave.script.loop.buffers.buffers import Buffers, Turn
+from elaswave.script.loop.checkpoints import saver, state
+from elaswave.script.loop.checkpoints.position import Position, position_for_script
+from elaswave.script.loop.gradients.saved_scales import take_scales
+from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.succession import as_successor
+from elaswave.script.loop.steps.step import Step
+from elaswave.script.replay.newcomer import Newcomer
+from elaswave.script.replay.replay import ReplayKind
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+NESTED_LOOPS = "a training begins within another one; end the first before, and evaluate within torch.no_grad()"
+OTHER_DIGITS = (
+    "resumes from a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
+    "to avoid that, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
+)
+
+
+class LoopEntry:
+    """Brings this worker to the first step that it trains in each loop.
+
+    A loop calls `open`, `begin_training`, `catch_up` and `join`, in this order.
+    """
+
+    # of the present loop
+    _first_epoch_size: int | None
+    _loaded_scales: list[int] | None
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+
+    def open(self, loader: Any, request: LoopRequest) -> Position | None:
+        """Set up a new loop over a loader: its index, batches, buffers, random generators and epochs.
+
+        Returns the position that the script has loaded from a checkpoint of its own, if any.
+        """
+        loop = self._loop
+        if loop.is_in_step:
+            reason = "begins inside another training loop"
+            remedy = "evaluate with job.share(loader), or end the first loop before"
+            raise NotElastic("job.steps", f"step {loop.member.step + 1}", reason, remedy).or_for_frameworks(
+                NESTED_LOOPS
+            )
+        if loop.script.is_explicit and not loop.member.is_in_with_block:
+            why = "can't tell a `break` from an error without looking into the script; write `with ew.join() as job:`"
+            raise ConfigError("elasticity.script_state", "explicit", why)
+        loop.replay.pause()
+        loop.close_left_step(resumes_script=False)
+        position = bookmark.read(loader)
+        if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
+            loop.status.first_index = position["loop"]
+        if loop.status.index < 0:
+            loop.status.cursor = replace(
+                loop.cursor, seed=loop.member.config.training.seed, script_seed=torch.initial_seed()
+            )
+        loop.status.index = max(loop.status.first_index, loop.status.index + 1)
+        loop.request = request
+        this_worker.computed_step = -1
+        if loop.member.has_finished:
+            why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
+            raise ConfigError("job.steps", "this job", why)
+        self._loaded_scales = take_scales(loop.kept.optimizers, request.after)
+        loop.kernels.begin_loop()
+        is_of_ranks = rank_data_of(loader) is not None
+        loop.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
+        loop.batches = self._open_batches(RankBatches if is_of_ranks else Batches, loader)
+        bookmark.attach(loader, partial(position_for_script, loop))
+        self.sort_buffers()
+        loop.unused_gradients.begin_loop()
+        loop.kept.begin_loop()
+        loop.ranks.begin_loop(loop.kind.for_loader(loader))
+        loop.attribute_generators = list(generators_of([*loop.kept.modules, loader.dataset]))
+        variables = {"kept": loop.kept.given} if loop.script.is_explicit else script_variables()
+        loop.generators.find({"modules": loop.kept.modules, **variables}, loop.attribute_generators)
+        self._first_epoch_size = loop.batches.size(request.first_epoch)
+        loop.epochs = request.epochs_after(loop.member.step, self._first_epoch_size)
+        loop.status.cursor = replace(loop.cursor, next_batch=position.get("place") if position else None)
+        return position
+
+    def sort_buffers(self) -> None:
+        """Give the loop its `Buffers`. A framework's loop follows rank 0, unless an earlier release has begun it."""
+        loop = self._loop
+        kept = loop.kept
+        averages = loop.kind.driver is Driver.JOB_STEPS or loop.cursor.averages_statistics
+        turn_of = None if averages else self._turn_of_first_rank
+        loop.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters(), turn_of)
+        loop.comparison.begin_loop(loop.buffers)
+
+    def _turn_of_first_rank(self, number: int) -> Turn | None:
+        """Return the place of a batch among those of rank 0 in its step; None if it is another rank's."""
+        assignment = self._loop.assignment
+        numbers = assignment.all_batches[:: self._loop.kind.data_ranks]
+        return Turn(numbers.index(number), len(numbers)) if number in numbers and not assignment.piece else None
+
+    def _open_batches(self, batches_class: type[Batches], loader: Any) -> Batches:
+        """Return the batches of a new loop, which follow the data rules of its `LoopKind`."""
+        loop = self._loop
+        kind = loop.kind.for_loader(loader)
+        return batches_class(
+            loader,
+            loop.data_seed,
+            self._coming_batches,
+            loop.request.batches_per_step,
+            ends_with_data=loop.request.steps is None,
+            keeps_loader_order=loader is loop.kind.loader,
+            reordered=lambda epoch: loop.kind.order_in(epoch, loop.cursor, loop.data_seed),
+            dataset_epoch=lambda epoch: loop.kind.dataset_epoch_in(epoch, loop.cursor, loop.batches),
+            streams_of_ranks=lambda epoch: loop.kind.streams_in(epoch, loop.cursor, loop.batches),
+            as_rank=kind.as_rank,
+            stream_as_rank=kind.as_rank if kind.loads_by_rank else nullcontext,
+        )
+
+    def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
+        """Return the batches that this worker will need after a position, if the members stay the same."""
+        loop = self._loop
+        if loop.replay.is_on:
+            return iter(())
+        assignment = loop.assignment
+        step = loop.member.step + 1
+        return loop.epochs.upcoming_batches(
+            step, position, assignment.missing, assignment.even_share, loop.rechecks.batches_in
+        )
+
+    def begin_training(self) -> None:
+        """Install the optimizer hooks, identify the data, and begin the training, if this is its first loop."""
+        loop = self._loop
+        if loop.optimizer_hooks.were_installed:
+            return
+        member = loop.member
+        loop.optimizer_hooks.install()
+        member.data_identity = loop.batches.identity()
+        contents = loop.batches.contents_of_objects() if this_worker.knows_rank else ""
+        loop.compared_data = member.data_identity + contents
+        if this_worker.knows_rank and member.view is None:
+            start_seed.follow(saver.marks_to_resume(loop))
+            start_seed.compare_data(loop.compared_data)
+        num_steps = loop.epochs.last_step - loop.epochs.steps_before  # differs if workers have loaded different states
+        loop.reports.update_config(loop, num_steps)
+        member.prepare_offer()
+        loop.fallback.watch()
+        main_tasks.follow(loop)
+        loop.replay.begin_training(loop.workers, Newcomer(loop), is_later=member.interim_membership is not None)
+        if member.view is not None:
+            loop.boundaries.begin_training()
+
+    def catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
+        """Replay the steps that the journal has of this loop, and return False if the others have finished the loop.
+
+        `position` is the one that the script has loaded from a checkpoint of its own, if any.
+        """
+        loop = self._loop
+        after = loop.request.after
+        last_done = position["step"] + after if position else -after or None
+        if not (yield from loop.replayed.offer_steps(last_done)):
+            return False
+        if loop.workers.loop_index > loop.status.index:  # the checkpoint of a later loop, without a journal
+            loop.replay.repeat_code()
+            return False
+        if loop.replay.was_resumed and loop.replay.has_replayed and loop.workers.loop_index < loop.status.index:
+            loop.replayed.check_reached()
+        return True
+
+    def join(self, position: Position | None) -> None:
+        """Begin a loop together with the other workers, or go on in the one that they are in.
+
+        This ends the replay, and sets the state and the next batch. `position` is as in `catch_up`.
+        """
+        loop = self._loop
+        request = loop.request
+        older_values = loop.inherited_script_state.get("changes")
+        self.end_replay()
+        loop.inspector.begin_loop()
+        loop.member.check_placement(loop.kept.parameters())
+        is_later_training = loop.boundaries.begins_later_training
+        loop.boundaries.begin_loop(lambda: self._begin_with_state(position))
+        if is_later_training and loop.member.step == loop.cursor.steps_before:  # only now do all have its seed
+            self._compare_streams(position)
+        unmark_denormals(loop.kept.optimizers)
+        loop.files.catch_up()
+        loop.late_refusal.watch()
+        state.restore_script_state(loop)
+        loop.checkpoint_state = None
+        loop.status.was_initial_worker |= loop.status.is_initial_worker
+        loop.status.is_initial_worker = False
+        loop.optimizer_hooks.has_stepped = False
+        loop.engine.num_shared = len(loop.kept.objects)
+        if not loop.replayed.has_entered:
+            loop.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
+        loop.epochs = request.epochs_after(loop.cursor.steps_before, self._first_epoch_size)
+        if loop.cursor.next_batch is None:
+            per_step = loop.older_batches_per_step or request.batches_per_step
+            next_batch = request.batch_after(loop.member.step - loop.cursor.steps_before, per_step, loop.batches.size)
+            loop.status.cursor = replace(loop.cursor, next_batch=next_batch)
+        loop.reports.update_config(loop)
+
+    def end_replay(self) -> None:
+        """End the replay, as this process has the state and is where the others are."""
+        loop = self._loop
+        loop.replay.end()
+        as_successor.note_joined()
+        if loop.is_main and successor.is_successor():
+            write_sandbox.move_to_ends()
+        loop.replayed.report()
+
+    def _journal_entry(self, older_values: Any) -> dict[str, Any]:
+        """Return the journal's event for the start of this loop, from which a replay takes its step and seeds.
+
+        `older_values` has the script's variables from a checkpoint of an older format, if any.
+        """
+        loop = self._loop
+        return {
+            "index": loop.status.index,
+            "epoch": loop.request.epoch,
+            "before": loop.cursor.steps_before,
+            "step": loop.member.step,
+            "seeds": [loop.cursor.seed, loop.cursor.script_seed],
+            SET_EPOCH_KEY: loop.cursor.first_set_epoch,
+            SHARDS_KEY: loop.cursor.first_epoch_by_shards,
+            "older": loop.replay.encode(older_values),
+        }
+
+    def _begin_with_state(self, position: Position | None) -> None:
+        """Set the state with which the loop begins: a checkpoint's, or in a new loop, the script's own."""
+        loop = self._loop
+        is_new_loop = loop.status.is_initial_worker or loop.workers.loop_index < loop.status.index
+        if loop.checkpoint_state is not None:
+            loop.engine.load_checkpoint(loop.checkpoint_state)
+        elif is_new_loop:
+            self._begin_new_loop(position)
+        if loop.status.is_initial_worker:
+            loop.rechecks.begin_training()
+        loop.engine.enter_loop(is_first_step=is_new_loop or loop.checkpoint_state is not None)
+
+    def _begin_new_loop(self, position: Position | None) -> None:
+        """Begin a loop that no worker has been in: at its start, or where the script's own checkpoint has stopped."""
+        loop = self._loop
+        member = loop.member
+        if loop.status.is_initial_worker:
+            choose_denormals(member, Denormals.FLUSH)
+        if loop.status.is_initial_worker and position is None:
+            loop.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
+        last_trained = member.step
+        loop.move_to(
+            last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0, first_epoch_by_shards=0
+        )
+        if loop.workers.loop_index < loop.status.index:
+            loop.workers.loop_index = loop.status.index
+            loop.engine.share_newly_kept()
+        if loop.status.is_initial_worker and not loop.boundaries.begins_later_training:
+            self._compare_streams(position)
+        if position is not None:
+            loop.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", loop.cursor.seed))
+            state.adopt_corrections(loop, position)
+            loop.batches.resume(position)
+        exponents = position.get("exponents") if position is not None else self._loaded_scales
+        if exponents is not None and loop.gradients.fits(exponents):
+            loop.gradients.resume(exponents)
+        elif loop.request.after and loop.status.is_initial_worker:
+            loop.hints.tell("after", OTHER_DIGITS)
+        loop.move_to(member.step + loop.request.after)
+        if member.step != last_trained:
+            loop.reports.loaded_step = member.step
+
+    def _compare_streams(self, position: Position | None) -> None:
+        """Check that a script that knows its rank has one stream on all workers, unless it resumes. Collective."""
+        loop = self._loop
+        if this_worker.knows_rank and position is None and not loop.request.after:
+            loop.comparison.check_first_batches(loop.batches, loop.request.first_epoch)

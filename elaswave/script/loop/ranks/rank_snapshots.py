@@ -1,0 +1,517 @@
+"""Twice in a step, each rank leaves what has changed of its script's variables with its neighbours.
+
+The newest such place is the *safe point*: a rank's replacement goes on from there, with these variables, and with the
+logged results of the collectives since. A collective itself is none, as it lies in the midst of an expression.
+
+Safe points are the start of a step, the end of its last backward pass, and the end of an evaluation of the Trainer or
+Lightning. On a GPU, the start of a step is one only if it begins a loop, or if no tensor has to be read for it. The
+variables go to `snapshot.copies` neighbours, and ElasWave's checkpoints contain them for every rank.
+"""
+
+import time
+from collections import OrderedDict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from enum import StrEnum
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from elaswave.base.clock import Deadline
+from elaswave.base.device_copies import PendingRead, finish_reads
+from elaswave.base.files import write_file
+from elaswave.base.log import Notices, worker_log
+from elaswave.core.waiting import POLL_S
+from elaswave.script.loop.collectives.passes import copy_of
+from elaswave.script.loop.ranks.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
+from elaswave.script.loop.ranks.schedules import Schedules
+from elaswave.script.loop.ranks.variable_samples import VariableSamples
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.own_values import Capture, RankValues, as_bytes, as_tensor, values_of
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+RESULTS_BYTES_MAX = 256 << 20
+DELETED_PATHS_MAX = 1 << 16  # that are remembered as differing, as a script may fill an emptied list again
+RESULT_BYTES = 64  # what a small value counts as
+NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
+LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
+TOO_LARGE = (
+    "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
+    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/limits.md"
+)
+COMPARED_IN_PART = (
+    "the variables of rank {rank} may lack a recent change within {paths}: too large to be compared whole in every "
+    "step. If the script only reads that, or appends to it, nothing is lost. See docs/limits.md"
+)
+
+
+class Meeting(StrEnum):
+    """The places in a step at which the ranks leave their variables with their neighbours."""
+
+    BETWEEN_STEPS = "between steps"
+    REDUCTION = "reduction"  # of a step's gradients, within the script's last backward call
+    EVALUATION = "evaluation"  # the end of one of the Trainer or Lightning
+
+
+class SafePoint(NamedTuple):
+    """A meeting at which all ranks have left their variables, so that a replacement can go on from it.
+
+    Attributes:
+        serial: the point's number: the same on all ranks, and larger for a later point.
+        place: the position in the journal before the meeting's event; see `Replay.place`.
+    """
+
+    serial: Sequence[int]
+    place: Sequence[int]
+    meeting: str
+
+
+class Pending(NamedTuple):
+    """What was sent and received at a meeting that not all may have come to.
+
+    Attributes:
+        ranks: the ranks of the neighbours that send to this worker.
+        rows: the rows that all members have contributed to the meeting; empty until they have come.
+        large_notes: the received notes that were too large for a row, by the sender's place in the group.
+    """
+
+    point: SafePoint
+    capture: Capture
+    note: bytes
+    ring: Neighbours
+    ranks: Sequence[int]
+    rows: Sequence[Row] = ()
+    large_notes: Mapping[int, bytes] = {}
+
+
+class RankSnapshots:
+    """Holds this rank's and its neighbours' variables at the last safe point, and the collectives' results since.
+
+    Attributes:
+        point: the last safe point; None before the first.
+        results: the results of the collectives outside of batches since then; None if they were too large to be kept.
+        norms: the norms that the framework's clipping has returned since then, each with its call site.
+        differing: paths in which this rank and a neighbour have ever differed, except for long deleted ones.
+        held: the neighbours' variables at the safe point, by rank.
+        for_checkpoint: each rank's encoded variables: what the next checkpoint stores, or what the loaded one had.
+    """
+
+    schedules: Schedules
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._own = loop.script.own_values
+        self.point: SafePoint | None = None
+        self.results: list[Any] | None = []
+        self._results_bytes = 0
+        self.norms: list[tuple[str, Any]] = []
+        self.differing = set[str]()
+        self._deleted_paths = OrderedDict[str, None]()  # among the differing ones, the oldest first
+        self.for_checkpoint: dict[int, torch.Tensor] = {}
+        self.held: dict[int, RankValues] = {}
+        self._pending: Pending | None = None
+        self._members: list[int] = []  # the membership epoch and the number of workers, with which serials begin
+        self._count = 0  # meetings with these members; the last part of a serial
+        self._num_kept = -1  # the number of kept objects when `schedules` was made
+        self._ring = Neighbours()
+        self._sender_ranks: Sequence[int] = ()
+        self._rows: Sequence[Row] = ()  # of the safe point
+        self._before_update: Capture | None = None
+        self._samples = VariableSamples()
+        self._notices = Notices()
+
+    def begin_loop(self) -> None:
+        """Start to track the script's variables for a loop, and look for schedulers again if more objects are kept."""
+        self._own.begin()
+        if len(self._loop.kept.objects) != self._num_kept:
+            self._num_kept = len(self._loop.kept.objects)
+            self.schedules = Schedules(self._loop.kept, self._loop.script)
+
+    def forget(self) -> None:
+        """Forget the safe point when the ranks' mode changes, as when the job goes on without some ranks."""
+        self.point = None
+        self._pending = None
+        self._members = []
+
+    # -- at a meeting ------------------------------------------------------------------------------------------
+
+    def capture(self, *, is_limited: bool = True) -> Capture:
+        """Return what has changed of this rank's variables since the last commit, unseen by the journal.
+
+        With `is_limited` the scan saves time; otherwise it compares everything.
+        """
+        with self._loop.replay.unrecorded():
+            return self._own.capture(is_limited=is_limited)
+
+    def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
+        """Return this rank's changed variables as a row to exchange, so that its neighbours get a copy of them.
+
+        `meeting` is the place in the step, and `capture` has the changes if they were captured before. All ranks then
+        call `receive` or `commit_meeting` with the rows. The row is False if this rank would have to wait for a device,
+        and `may_read` is false.
+        """
+        loop = self._loop
+        reads: Sequence[PendingRead] = ()
+        if capture is None:
+            capture = self.capture()
+            reads = capture.pending_reads()
+        has_base = self._note_members()
+        self._count += 1
+        self._pending = None
+        if reads and not may_read:
+            return False
+        if reads:
+            with loop.replay.unrecorded():
+                finish_reads(reads, loop.member.mesh.read)
+        base = b"" if has_base else self._own.committed.encode()
+        note = joined(self._samples.encode(), joined(base, capture.encode()))
+        point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
+        self._pending = Pending(point, capture, note, self._ring, self._sender_ranks)
+        return row_for(note, len(loop.workers.ids))
+
+    def receive(self, rows: Sequence[Row]) -> None:
+        """Receive the neighbours' notes, if all ranks have offered theirs. Collective; raises PeerLost.
+
+        `commit` follows once all are known to have them.
+        """
+        pending = self._pending
+        if not all(rows):
+            self._pending = None
+            return
+        assert pending is not None
+        large_notes = pending.ring.exchange_large_notes(self._loop.workers.group, pending.note, rows)
+        self._pending = pending._replace(rows=rows, large_notes=large_notes)
+
+    def exchange_after_evaluation(self) -> None:
+        """Leave this rank's variables with its neighbours, for a later `commit`. Collective; raises PeerLost."""
+        self.receive(self._loop.workers.gather("leaves its variables", self.offer(Meeting.EVALUATION)))
+
+    def _note_members(self) -> bool:
+        """Choose new neighbours if the members have changed, and return whether they have this rank's committed values.
+
+        After a recovery they may lack some.
+        """
+        loop = self._loop
+        workers = loop.workers
+        members = [loop.member.entered_epoch, len(workers.ids)]
+        if members != self._members:
+            self._members = members
+            self._count = 0
+            self._samples = VariableSamples()  # so that all count the same visits
+            self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
+            self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
+        return self.point is not None and self.point.serial[:-1] == members
+
+    def commit_meeting(self, rows: Sequence[Row]) -> bool:
+        """Receive and commit the variables that the ranks have offered in `rows`; return False if some rank could not.
+
+        On success this place is the safe point, from which a replacement goes on. Collective; raises PeerLost.
+        """
+        self.receive(rows)
+        if not all(rows):
+            return False
+        if not all(type(row) is str for row in rows):
+            self._loop.workers.group.barrier()  # `recover` can pass on only the notes in rows
+        self.commit()
+        return True
+
+    def commit(self) -> None:
+        """Make the last exchange of variables the safe point, from which a replacement goes on.
+
+        This updates the copies of the neighbours' variables, learns in which paths they differ from this rank's, and
+        clears the logged results. Call it once all ranks have come there and have left their values.
+        """
+        pending = self._pending
+        self._pending = None
+        if pending is None or not pending.rows:
+            return
+        self.point = pending.point
+        self._rows = pending.rows
+        self._own.commit(pending.capture)
+        self.held = {rank: self.held.get(rank) or RankValues() for rank in pending.ranks}
+        notes = pending.ring.notes_in(pending.rows, pending.large_notes)
+        changed = {*pending.capture.changes}
+        for held, note in zip(self.held.values(), notes, strict=True):
+            samples, changes = parts_of(note)
+            paths = set[str]().union(*map(held.apply, filter(None, parts_of(changes))))
+            changed |= paths
+            self.differing |= self._own.committed.differing(held, {*pending.capture.changes, *paths} - self.differing)
+            if samples:
+                self.differing |= self._samples.differing(samples)
+        self._samples.clear()
+        self._forget_deleted(changed & self.differing)
+        self._before_update = None
+        self.results = []
+        self._results_bytes = 0
+        self.norms = []
+        self.schedules.note()
+        self._name_too_large(self._own.committed.left_out)
+
+    def _forget_deleted(self, changed: Iterable[str]) -> None:
+        """Note which of these differing paths no rank has any more, and forget the oldest such beyond a bound.
+
+        The sets would otherwise grow in every step of a script that keys a small dict by the step.
+        """
+        ranks = self._own.committed, *self.held.values()
+        for path in changed:
+            self._deleted_paths.pop(path, None)
+            if not any(path in values.records for values in ranks):
+                self._deleted_paths[path] = None
+        while len(self._deleted_paths) > DELETED_PATHS_MAX:
+            oldest, _ = self._deleted_paths.popitem(last=False)
+            self.differing.discard(oldest)
+
+    def _name_too_large(self, paths: Collection[str]) -> None:
+        """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
+        untold = sorted(filter(self._notices.claim, self._own.too_large.intersection(paths)))
+        if untold and self._loop.is_main:
+            worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
+
+    def note_result(self, result: Any) -> None:
+        """Log a collective's result for a replacement. The whole log is dropped beyond `RESULTS_BYTES_MAX`."""
+        self._results_bytes += RESULT_BYTES + sum(getattr(leaf, "nbytes", RESULT_BYTES) for leaf in tree_leaves(result))
+        if self._results_bytes > RESULTS_BYTES_MAX:
+            self.results = None
+        if self.results is not None:
+            self.results.append(copy_of(result))
+
+    def note_norm(self, call_site: str, norm: Any) -> None:
+        """Log the gradient norm that a clipping call has returned, so that a replacement gets the same one there."""
+        self.norms.append((call_site, copy_of(norm)))
+
+    def note_update(self) -> None:
+        """Capture the variables before the first update since the safe point.
+
+        The gradients and the old weights are about to be gone, so this keeps what the script has made of them.
+        """
+        if self._before_update is None:
+            self._before_update = self.capture()
+            self._loop.ranks.step_copies.are_wanted |= not self.differing.isdisjoint(self._before_update.paths)
+            self.sample_at("the update")
+
+    def sample_at(self, place: str) -> None:
+        """Take digests of the variables at a place behind the backward pass, if a sample is due.
+
+        They show which variables differ between the ranks for only a part of the step. Every rank must come to this
+        place.
+        """
+        if self._samples.visit(place):
+            capture = self.capture()
+            self._samples.add(place, self.present_values(capture), capture.paths)
+
+    # -- after a failure ---------------------------------------------------------------------------------------
+
+    def recover(self, serials: Sequence[Any]) -> None:
+        """Bring all survivors to the newest safe point after a failure. Collective.
+
+        `serials` has the number of each survivor's safe point. A survivor that was interrupted in an exchange of
+        variables takes its values, if another one has completed it.
+        """
+        newest = max(serials, key=lambda serial: serial or [])
+        if serials.count(newest) == len(serials):
+            return
+        group = self._loop.workers.group
+        source = serials.index(newest)
+        rows = states.broadcast(group, [*self._rows] if group.rank == source else None, source)
+        pending = self._pending
+        if pending is not None and pending.point.serial == newest:
+            self._pending = pending._replace(rows=rows)
+            self.commit()
+
+    def _encoded(self) -> dict[int, bytes]:
+        """Return the encoded variables of this rank and its neighbours at the safe point, by rank."""
+        held = {rank: values.encode() for rank, values in self.held.items()}
+        return held | {self._loop.ranks.own: self._own.committed.encode()}
+
+    @property
+    def _is_beyond_step(self) -> bool:
+        """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
+        loop = self._loop
+        is_within_step = self.point is not None and self.point.meeting != Meeting.BETWEEN_STEPS
+        return loop.status.is_between_steps or (is_within_step and loop.present_step is None)
+
+    def encoded_after_step(self) -> dict[int, bytes]:
+        """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.
+
+        A missing rank has not come here, so it gets this rank's changes of what they have always had alike.
+        """
+        present = self.present_values()
+        alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
+        held = {rank: values_of(values.encode()) for rank, values in self.held.items()}
+        for values in held.values():
+            values.records |= alike
+        return {rank: values.encode() for rank, values in (held | {self._loop.ranks.own: present}).items()}
+
+    def describe_lost_changes(self) -> str:
+        """Return what a checkpoint that is written without a rank lacks of the end of its step, as a clause."""
+        is_behind_backward = self.point is not None and self.point.meeting == Meeting.REDUCTION
+        paths = self.changed_paths() if is_behind_backward or self._is_beyond_step else set[str]()
+        if self._is_beyond_step:
+            paths &= self.differing
+        return LOST_CHANGES.format(paths=format_paths(sorted(paths))) if paths else ""
+
+    def present_values(self, capture: Capture | None = None) -> RankValues:
+        """Return this rank's committed variables with the changes of a capture applied, by default of a new one.
+
+        This may wait for a device.
+        """
+        capture = capture or self.capture()
+        with self._loop.replay.unrecorded():
+            finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
+            return values_of(self._own.committed.encode(), capture.encode())
+
+    def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:
+        """Return the variables of the `wanted` ranks at the safe point, as far as this worker has them.
+
+        This worker was `own_rank` there.
+        """
+        known = self.held | {own_rank: self._own.committed}
+        return {rank: as_tensor(values.encode()) for rank, values in known.items() if rank in wanted}
+
+    def changed_paths(self) -> set[str]:
+        """Return the paths of the variables that have other values than at the safe point."""
+        capture = self.capture()
+        return self.present_values(capture).differing(self._own.committed, capture.paths)
+
+    def paths_unlike(self, values: RankValues, paths: Collection[str]) -> set[str]:
+        """Return those of the paths whose present value on this rank differs from that in `values`."""
+        return self.present_values().differing(values, paths)
+
+    def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
+        """Return what the replacements of these ranks need beside the state; see `RankCatchUp`. Collective."""
+        loop = self._loop
+        now = self.capture()
+        capture = self._before_update or now
+        own_row = {
+            "held": {rank: as_tensor(self.held[rank].encode()) for rank in ranks if rank in self.held},
+            "differing": sorted(self.differing),
+            "before_update": as_tensor(self.present_values(capture).encode()) if loop.workers.group.rank < 2 else None,
+        }
+        rows = states.all_gather(loop.workers.group, own_row)
+        self.differing.update(path for row in rows for path in row["differing"])
+        first, *second = (values_of(as_bytes(row["before_update"])) for row in rows[:2])
+        # One survivor can't show that a value is the same on all ranks, unless it has changed and agreed before.
+        shared = (
+            {*capture.paths} - first.differing(second[0]) if second else {*capture.paths} & {*self._own.committed.paths}
+        )
+        return {
+            "values": {rank: values for row in rows for rank, values in row["held"].items()},
+            "of_survivor": as_tensor(self._own.committed.encode()),
+            "differing": sorted(self.differing),
+            "changed": sorted({*now.paths, *self._own.committed.paths}),
+            "before_update": rows[0]["before_update"],
+            "shared": sorted(shared - self.differing),
+            "is_shared_proven": bool(second),
+            "at_wait": as_tensor(self.present_values(now).encode()),
+            "results": self.results,
+            "norms": self.norms,
+            "schedules": self.schedules.noted(),
+        }
+
+    def adopt(self, point: SafePoint | None, package: Mapping[str, Any]) -> None:
+        """Take the survivors' safe point and their logs since, in a replacement that has restored its rank's values."""
+        self.point = point
+        self.results = [*package["results"]]
+        self.norms = [*package["norms"]]
+        self.differing = {*package["differing"]}
+        self.schedules.adopt(package["schedules"])
+
+    def share_again(self) -> None:
+        """Exchange all committed variables with the neighbours, after replacements have joined. Collective.
+
+        A further failure may come before the next meeting.
+        """
+        self._members = []  # forces a new choice of neighbours
+        self._note_members()
+        self._members = []  # and another one at the next meeting
+        group = self._loop.workers.group
+        notes = group.exchange_notes(self._own.committed.encode(), self._ring.receivers, self._ring.senders)
+        self.held = {rank: values_of(note) for rank, note in zip(self._sender_ranks, notes, strict=True)}
+
+    # -- checkpoints -------------------------------------------------------------------------------------------
+
+    def collect(self, *, at_safe_point: bool = False, earlier: Mapping[int, bytes] = {}) -> None:
+        """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective.
+
+        `earlier` has those of `encoded_after_step`, if this worker has taken them before.
+        """
+        loop = self._loop
+        workers = loop.workers
+        missing = sorted({*range(loop.ranks.size)} - {*map(loop.ranks.rank_of, workers.ids)})
+        known = earlier or (self.encoded_after_step() if at_safe_point and self._is_beyond_step else self._encoded())
+        own_data = (
+            known[loop.ranks.own] if at_safe_point else self.present_values(self.capture(is_limited=False)).encode()
+        )
+        of_ranks = {rank: known[rank] for rank in missing if rank in known} | {loop.ranks.own: own_data}
+        self.for_checkpoint = {}
+        if at_safe_point and workers.is_first and missing:
+            self._name_compared_in_part(missing, self._own.compared_in_part())
+        for peer in range(workers.group.size):
+            if workers.is_first or peer == workers.group.rank:
+                own_part = {rank: as_tensor(data) for rank, data in of_ranks.items()}
+                part = own_part if peer == 0 else states.send_to(workers.group, own_part, peer, [0])
+                self.for_checkpoint |= part if workers.is_first else {}
+
+    def collect_in(self, folder: Path, patience_s: float) -> None:
+        """Gather the variables of all ranks at the safe point through a folder, as an error ends the job.
+
+        Each worker calls this at its own time, and the one that saves waits for up to `patience_s`. If it lacks a rank
+        even then, `for_checkpoint` is empty.
+        """
+        ranks = self._loop.ranks
+        known = self.encoded_after_step() if self._is_beyond_step else self._encoded()
+        paths = {rank: folder / str(rank) for rank in range(ranks.size)}
+        folder.mkdir(exist_ok=True)
+        for rank in known.keys() & {ranks.own, *ranks.missing}:
+            write_file(paths[rank], partial(Path.write_bytes, data=known[rank]))
+        deadline = Deadline(patience_s)
+        while not (deadline.passed() or all(map(Path.exists, paths.values()))):
+            time.sleep(POLL_S)
+        known |= {rank: path.read_bytes() for rank, path in paths.items() if path.exists()}
+        self.for_checkpoint = {rank: as_tensor(data) for rank, data in known.items() if len(known) == ranks.size}
+
+    def restore_stored(self) -> None:
+        """Go on with this rank's values of the checkpoint that the run resumes from."""
+        if (stored := self.for_checkpoint.get(self._loop.ranks.own)) is not None:
+            values = values_of(as_bytes(stored))
+            self._restore(values)
+            self._name_compared_in_part([self._loop.ranks.own], self._overlooked_arrays(values))
+
+    def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
+        """Set the script's variables to these values, or only those in `paths`.
+
+        Without `paths`, the values are those that this rank has left at a safe point, and a warning names any that may
+        lack a change.
+        """
+        self._restore(values, paths)
+        if paths is None:
+            doubtful = [*self._own.compared_in_part(), *self._overlooked_arrays(values)]
+            self._name_compared_in_part([self._loop.ranks.own], doubtful)
+
+    def _overlooked_arrays(self, values: RankValues) -> list[str]:
+        """Return the paths of large arrays whose changes the values may lack.
+
+        Another rank has changed them, perhaps through `.data`, and the values say nothing of them.
+        """
+        changed = self._loop.script.changes.changed_elsewhere - {*values.paths, *values.left_out}
+        return [path for path in self._own.arrays_compared_in_part() if path in changed]
+
+    def _name_compared_in_part(self, ranks: Sequence[int], paths: Sequence[str]) -> None:
+        """Warn that these ranks may lack a recent change in variables that are too large to be compared whole."""
+        if paths:
+            worker_log.warning(COMPARED_IN_PART.format(rank=", ".join(map(str, ranks)), paths=format_paths(paths)))
+
+    def _restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
+        loop = self._loop
+        with loop.replay.unrecorded():
+            if failed := self._own.restore(values, loop.member.device, paths):
+                worker_log.warning(NOT_SET.format(rank=loop.ranks.own, paths=format_paths(failed)))
+
+    def stored_paths(self) -> set[str]:
+        """Return the paths of the variables that `for_checkpoint` has of any rank."""
+        return {path for stored in self.for_checkpoint.values() for path in values_of(as_bytes(stored)).paths}

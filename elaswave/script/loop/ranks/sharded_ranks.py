@@ -1,0 +1,349 @@
+"""The ranks of a framework's script with a sharded model keep their variables, as `Ranks` do with an unsharded one.
+
+No replacement can compute alone there. So the safe point always lies between two steps: a failure undoes the step, the
+survivors wait before it, and once all ranks are back, each worker takes the variables of the rank that it is now.
+Where the script can't be set back to that point, all workers restart from it.
+
+The variables of the safe point count together with the step's snapshot. A library's plain objects are restored like the
+script's own, and a message names one that can't be. A restart loses no step and changes no bit. These failures need
+one:
+
+- In a step of a loop that can't shrink, such as `range` with `next`; in a step that has advanced another iterator; or
+  in one after which the script leaves its loop. If no replacement comes, the job ends with the command that resumes.
+- Between two loops or after the last, if a collective follows. If no replacement comes, another rank's value stands in,
+  and a message says so; a job whose loop can't shrink ends.
+
+If no collective follows, the survivors wait before their next step. The replacement then gets their values of the
+variables that have changed since the loop, and a message names those that have differed between the ranks.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.base.device_copies import PendingRead
+from elaswave.base.log import worker_log
+from elaswave.launch.worker.arrival import launched_workers
+from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
+from elaswave.script.loop.ranks.neighbour_notes import Row
+from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.own_values import Capture, as_bytes, values_of
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.steps.step import Step
+
+LACKS = "the new rank {ranks} goes on without the failed worker's own {paths}; see docs/replacements.md"
+UNREPEATABLE = "a worker has failed in step {step} of a sharded model, which the script can't repeat, as {why}"
+IS_NEEDED = "a collective needs the values of a worker that has failed outside of the steps of a sharded model"
+
+
+class Point(NamedTuple):
+    """A worker's last safe point: its serial, the steps before it, and the rank that the worker was."""
+
+    serial: Sequence[int]
+    step: int
+    rank: int
+
+
+class StepBoundary(NamedTuple):
+    """The loop and step at which the job has left the variables of its ranks, and the workers that it had then."""
+
+    loop_index: int
+    step: int
+    worker_ids: tuple[str, ...]
+
+
+class Interruption(NamedTuple):
+    """A step that a failure has hit, and why the script can't repeat it."""
+
+    step: int
+    why_unrepeatable: str
+
+
+class ShardedRanks:
+    """Keeps each rank's variables with the snapshot of a sharded model's step, and restores them after a failure.
+
+    Attributes:
+        had_all: the present or last step has had a worker for each rank.
+        feeding_ids: ids of the iterators through which the script's loop gets its batches.
+        interruption: the last step that a failure has hit, with the reason, if the script can't repeat it.
+        is_script_ahead: the script is beyond the safe point from which the job's last checkpoint is to go on.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.had_all = False
+        self.feeding_ids: Collection[int] = ()
+        self.interruption: Interruption | None = None
+        self.is_script_ahead = False
+        self._has_ranks = False  # the present or last loop is a framework's, or over a prepared loader
+        self._point: Point | None = None
+        self._boundary: StepBoundary | None = None  # where the job was at `_point`
+        self._arriving: StepBoundary | None = None  # where the next safe point lies, provided that its step counts
+        self._behind_step: tuple[Step, Capture] | None = None
+        self._awaited_after = -1  # the step after which the job waits for missing ranks; -1 if none
+
+    def begin_loop(self, *, has_ranks: bool) -> None:
+        self._has_ranks = has_ranks
+        if self.size:
+            self._loop.gradients.is_determinism_checked = False
+
+    @property
+    def are_awaited(self) -> bool:
+        """Whether ranks are missing, and the job has not yet trained a step without them."""
+        return self._awaited_after == self._loop.member.step
+
+    @property
+    def size(self) -> int:
+        """The script's world size, until its next loop; 0 for any other kind of loop."""
+        loop = self._loop
+        size = loop.kind.world_size if self._has_ranks else 0
+        return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
+
+    @property
+    def are_complete(self) -> bool:
+        """Whether this is a sharded loop with exactly one worker for each rank."""
+        return 0 < self.size == len(self._loop.workers.ids)
+
+    @property
+    def _here(self) -> StepBoundary:
+        loop = self._loop
+        return StepBoundary(loop.status.index, loop.member.step, loop.workers.ids)
+
+    @property
+    def _has_point_of_last_step(self) -> bool:
+        """Whether the ranks' variables that this worker holds were left after the last step, and no earlier one."""
+        return self._boundary is not None and self._boundary._replace(worker_ids=self._loop.workers.ids) == self._here
+
+    # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
+
+    def capture_behind(self, step: "Step") -> None:
+        """Capture the variables after a step's code, if the job has all ranks and the script is still in its loop."""
+        status = self._loop.status
+        # A recomputed step leaves the variables of its first run, which are the safe point already.
+        is_safe_point = self.are_complete and not (status.is_behind_loop or status.is_recomputing)
+        self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
+
+    @property
+    def _capture(self) -> Capture | None:
+        """The variables that `capture_behind` has captured, if they belong to the present step; otherwise None."""
+        step, capture = self._behind_step or (None, None)
+        return capture if step is self._loop.present_step else None
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [] if self._capture is None else [*self._capture.pending_reads()]
+
+    def offer(self) -> Row | None:
+        """Return this rank's row with the variables from `capture_behind`; None if there are none.
+
+        Call this when the pending reads are finished.
+        """
+        capture = self._capture
+        self._behind_step = None
+        return None if capture is None else self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
+
+    def receive(self, rows: Sequence[Any]) -> None:
+        """Receive the neighbours' variables of a step, if every rank has offered a row. Collective; raises PeerLost.
+
+        They aren't committed yet, as a step counts only when all have come to a later collective.
+        """
+        if None not in rows:
+            self._loop.ranks.snapshots.receive(rows)
+            self._arriving = self._here
+
+    def _commit_or_drop_received(self) -> None:
+        """Make the received variables the safe point if their step counts, or else drop them.
+
+        Call this only once it is certain whether the last step counts.
+        """
+        arriving = self._arriving
+        self._arriving = None
+        if arriving is not None and arriving.step == self._loop.member.step:
+            self._loop.ranks.snapshots.commit()
+            self._note_point(arriving)
+
+    def _note_point(self, boundary: StepBoundary) -> None:
+        """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
+        point = self._loop.ranks.snapshots.point
+        assert point is not None
+        self._point = Point(point.serial, boundary.step, boundary.worker_ids.index(self._loop.workers.own_id))
+        self._boundary = boundary
+
+    # -- between two steps -------------------------------------------------------------------------------------
+
+    def report(self) -> list[Any] | None:
+        """Return this worker's input to `review` between two steps; None in any other kind of loop.
+
+        It includes the variables only if the neighbours need a new copy: at a loop's start, or after members changed.
+        """
+        if not self.size:
+            return None
+        self._commit_or_drop_received()
+        is_due = self.are_complete and self._boundary != self._here
+        row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
+        return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
+
+    def review(self, reports: Sequence[Any]) -> None:
+        """Decide between two steps whether ranks are awaited, and once all are there, give each its variables.
+
+        These are then left with the neighbours as a new safe point. Collective; raises PeerLost.
+        """
+        self._awaited_after = -1
+        if not self.size:
+            return
+        loop = self._loop
+        rows, reported_points, trained, awaited = zip(*reports, strict=True)
+        points = [point and Point(*point) for point in reported_points]
+        newest = max(filter(None, points), default=None)
+        if not self.are_complete:
+            if len(reports) < self.size and newest is not None:
+                self._awaited_after = newest.step
+            elif len(reports) < self.size <= launched_workers() and not any(trained):
+                self._awaited_after = loop.member.step
+            return
+        if rows.count(None) == len(rows):
+            return
+        snapshots = loop.ranks.snapshots
+        changed_ranks = [rank for rank, point in enumerate(points) if point is None or point.rank != rank]
+        has_awaited_start = newest is None and any(awaited)
+        if has_awaited_start:
+            snapshots.restore_stored()
+        elif newest is not None and changed_ranks:
+            self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
+        if None in rows or has_awaited_start or (newest is not None and changed_ranks):
+            rows = loop.workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
+        snapshots.commit_meeting(rows)
+        self._note_point(self._here)
+
+    def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
+        """Give the workers that are new in these ranks the ranks' variables of the safe point. Collective.
+
+        What the survivors have changed since is left out, as the failed rank would have changed it, too. `is_witness`:
+        this worker has the newest safe point.
+        """
+        loop = self._loop
+        snapshots = loop.ranks.snapshots
+        own_row = None
+        if is_witness and self._point is not None:
+            known = snapshots.known_values(self._point.rank, ranks)
+            own_row = [known, sorted(snapshots.changed_paths()), sorted(snapshots.differing)]
+        rows = [*filter(None, states.all_gather(loop.workers.group, own_row))]
+        stored = {rank: values for known, _, _ in rows for rank, values in known.items()}
+        outdated = {path for _, changed, _ in rows for path in changed}
+        snapshots.differing.update(path for _, _, differing in rows for path in differing)
+        if loop.ranks.own in stored:
+            values = values_of(as_bytes(stored[loop.ranks.own]))
+            snapshots.restore(values, {*values.paths} - outdated)
+        lacking = snapshots.differing & outdated if len(stored) == len(ranks) else snapshots.differing
+        if lacking and loop.workers.is_first:
+            worker_log.warning(LACKS.format(ranks=", ".join(map(str, ranks)), paths=format_paths(sorted(lacking))))
+
+    # -- checkpoints -------------------------------------------------------------------------------------------
+
+    def collect(self) -> None:
+        """Give the first worker the variables of all ranks, for a checkpoint. Collective."""
+        if not self.size:
+            return
+        self._commit_or_drop_received()
+        if self.are_complete:
+            self._loop.ranks.snapshots.collect()
+        else:
+            self._collect_safe_point()
+
+    def collect_before_end(self) -> None:
+        """Gather all ranks' variables of the safe point, as the job ends or restarts in the midst of the script.
+
+        Collective.
+        """
+        if self.size:
+            self._commit_or_drop_received()
+            self._collect_safe_point()
+            self.is_script_ahead = bool(self._loop.ranks.snapshots.for_checkpoint)
+
+    def _collect_safe_point(self) -> None:
+        """Gather the ranks' variables as they were left after the last step, for the next checkpoint. Collective."""
+        snapshots = self._loop.ranks.snapshots
+        point = self._point if self._has_point_of_last_step else None
+        known = {} if point is None else snapshots.known_values(point.rank, range(self.size))
+        rows = states.all_gather(self._loop.workers.group, known)
+        snapshots.for_checkpoint = {rank: values for row in rows for rank, values in row.items()}
+
+    # -- the script can't go on where it is --------------------------------------------------------------------
+
+    def note_interruption(self, step: "Step", *, was_left: bool) -> bool:
+        """Return whether the script can repeat a step whose code has run but may not count.
+
+        If it can't, the reason is recorded in `interruption`.
+        """
+        loop = self._loop
+        if not self.size or self._boundary != self._here._replace(step=step.number - 1):
+            return True
+        undo = loop.script.undo_of_step
+        moved = undo.moved_iterators() if undo else {}
+        paths = sorted(path for number, path in moved.items() if number not in self.feeding_ids)
+        why = ""
+        if loop.ranks.why_unshrinkable is not None:
+            why = "its loop is no plain `for` over the loader"
+        elif was_left:
+            why = "it has left its loop"
+        elif paths:
+            why = f"it has advanced the iterator {format_paths(paths)}"
+        self.interruption = Interruption(step.number, why) if why else None
+        return not why
+
+    def review_interruptions(self, reports: Sequence[Any]) -> None:
+        """Restart all workers, or end the job, if a failure has undone a step that some script can't repeat.
+
+        Collective, when the survivors have their last snapshot. `reports` has the `interruption` of each.
+        """
+        loop = self._loop
+        for step, why_unrepeatable in filter(None, reports):
+            if step > loop.member.step:
+                loop.script.return_to_step()
+                why = UNREPEATABLE.format(step=step, why=why_unrepeatable)
+                self._remedy_without_wait(why, can_restart=True, can_shrink=False)
+
+    def before_collective(self) -> None:
+        """Restart all workers, if possible, before a script's collective outside of steps that lacks a failed rank.
+
+        No other worker can run what the failed one had to do behind its loop. Raises PeerLost.
+        """
+        loop = self._loop
+        if not self.size or loop.is_in_step:
+            return
+        self._commit_or_drop_received()
+        if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:
+            return
+        can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
+        self._remedy_without_wait(IS_NEEDED, can_restart=can_restart, can_shrink=True)
+
+    def begin_step(self) -> None:
+        """Record whether the step has a worker for each rank.
+
+        Saves and raises LaunchError if the wait for ranks was in vain, and the script can't go on without them.
+        """
+        self.had_all = self.are_complete
+        if self.are_awaited and (why := self._loop.ranks.why_unshrinkable) is not None:
+            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
+
+    def _remedy_without_wait(self, why: str, *, can_restart: bool, can_shrink: bool) -> None:
+        """Restart all workers, or end the job, at a place to which no replacement can come; return if it shrinks.
+
+        Collective. `why` tells the user what needs the missing rank; see `choose_remedy` for the other arguments.
+        """
+        loop = self._loop
+        member = loop.member
+        num_coming = member.restart.agree_on_coming(loop.workers.group)
+        remedy = choose_remedy(
+            is_coming=len(member.entered_view.members) + num_coming >= self.size,
+            can_wait=False,
+            can_restart=can_restart and member.restart.is_possible,
+            can_shrink=can_shrink,
+        )
+        if remedy is Remedy.RESTART:
+            needs_all = not can_shrink or loop.ranks.why_unshrinkable is not None
+            loop.engine.save_and_restart(why, num_coming, needs_all=needs_all)
+        if remedy is Remedy.END:
+            loop.engine.save_and_end(f"{why}; and no replacement is coming")

@@ -1,0 +1,36 @@
+"""A batch for a worker that has none in a step, where a framework needs one."""
+
+import copy
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.script.kept import clear_gradients
+from elaswave.state.rng_resharding import restoring
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.steps.step import Step
+
+
+def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
+    """Yield this worker's batches of a step, or if it has none, the step's first batch without effect.
+
+    That batch lets the script come to its optimizer.
+    """
+    is_idle = True
+    for batch in step:
+        is_idle = False
+        yield batch
+    if not is_idle or loop.replay.is_on:
+        return
+    gradients = [(parameter, parameter.grad) for parameter in loop.kept.summed_parameters()]
+    clear_gradients(parameter for parameter, _ in gradients)
+    loop.buffers.begin()
+    batch = copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
+    with restoring(loop.generators.keys), loop.opening(0):
+        yield batch
+    for parameter, gradient in gradients:
+        parameter.grad = gradient
+    loop.buffers.end_batch(None)
+    loop.seed_generators(step.number, step.passes, AFTER_BATCHES)

@@ -1,0 +1,122 @@
+"""What a loop does before and after each `optimizer.step()` of its script."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.errors import ConfigError, NotElastic
+from elaswave.script.kept import is_sharded
+from elaswave.script.loop.main_worker.main_tasks import main_tasks
+from elaswave.script.loop.main_worker.succession import as_successor
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class OptimizerHooks:
+    """Hooks on all optimizers of the process, from a training's first loop to its end.
+
+    Attributes:
+        has_stepped: an optimizer has done a step; a caller clears it before the code that it wants to check.
+        last_stepped: number of the last step in which a kept optimizer has changed the weights.
+        steps_by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.has_stepped = False
+        self.last_stepped = 0
+        self.steps_by_closure = False
+        self._handles = list[RemovableHandle]()
+        self._was_noting_numbers = list[bool]()  # a stack of `numbers.is_active`, as optimizer steps may nest
+
+    @property
+    def were_installed(self) -> bool:
+        return bool(self._handles)
+
+    def install(self) -> None:
+        self._handles = [
+            register_optimizer_step_pre_hook(self._before_step),
+            register_optimizer_step_post_hook(self._after_step),
+        ]
+
+    def remove(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, _: object, options: dict[str, Any]) -> None:
+        """Check that an optimizer is kept and used at the right place, and prepare the loop and engine for its step."""
+        loop = self._loop
+        loop.kept.check_optimizer(optimizer)
+        self.has_stepped = True
+        if loop.status.is_computing and not self.steps_by_closure:
+            reason = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
+            raise NotElastic("optimizer.step()", f"step {loop.member.step + 1}", reason, "move it there")
+        if self._is_kept(optimizer):
+            loop.before_update()
+            if not loop.is_catching_up:
+                _check_squares(optimizer, loop.member.step + 1)
+        self._was_noting_numbers.append(loop.replay.numbers.is_active)
+        loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
+        if not loop.replay.is_on:
+            loop.unused_gradients.note_update()
+            if loop.ranks.are_several and not loop.kind.is_of_framework:
+                loop.ranks.snapshots.note_update()
+        elif self._is_kept(optimizer):
+            self._replay_update(optimizer)
+            if self.steps_by_closure and options.get("closure"):
+                options["closure"] = partial(self._replay_closure, optimizer, options["closure"])
+        loop.engine.before_optimizer(optimizer)
+
+    def _replay_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Keep an optimizer from changing weights in a replay; a replacement gets the survivors' updated ones."""
+        self._loop.replayed.before_optimizer(optimizer)
+        self._loop.ranks.step_copies.update(weight for group in optimizer.param_groups for weight in group["params"])
+
+    def _replay_closure(self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any]) -> Any:
+        """Call an optimizer's closure in a replay, where hooks may read the gradients, and then hide those again.
+
+        A replacement may get the true weights within the closure, or join the job.
+        """
+        loop = self._loop
+        were_hidden = loop.replayed.show_gradients()
+        loss = closure()
+        if loop.replay.is_on and (were_hidden or loop.ranks.catch_up.is_past_safe_point):
+            self._replay_update(optimizer)
+        return loss
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Record a kept optimizer's step, and let a coming successor of the main worker get the new state."""
+        loop = self._loop
+        if self._was_noting_numbers and self._was_noting_numbers.pop():
+            loop.replay.numbers.is_active = True
+        loop.replayed.show_gradients()
+        if self._is_kept(optimizer):
+            self.last_stepped = loop.member.step + 1
+            as_successor.wait_for_state(loop)
+            main_tasks.pass_point("optimizer.step")
+
+    def _is_kept(self, optimizer: torch.optim.Optimizer) -> bool:
+        return any(optimizer is kept for kept in self._loop.kept.optimizers)
+
+
+def _check_squares(optimizer: torch.optim.Optimizer, step: int) -> None:
+    """Raise ConfigError if an optimizer that `measures` in this step finds a negative gradient.
+
+    It needs squared gradients. Only a pipeline squares them for it; here the script must have done so.
+    """
+    measures: Any = getattr(optimizer, "measures", None)
+    if not callable(measures) or not measures(step):
+        return
+    gradients: list[Any] = [parameter.grad for group in optimizer.param_groups for parameter in group["params"]]
+    for gradient in (gradient for gradient in gradients if gradient is not None):
+        if (gradient.to_local() if is_sharded(gradient) else gradient).lt(0).any():
+            why = (
+                f"needs squared gradients per sample in step {step}, which only a pipeline gives it: "
+                "see docs/continual.md for EWC in other jobs"
+            )
+            raise ConfigError("optimizer", type(optimizer).__name__, why)

@@ -1,0 +1,109 @@
+"""What a worker holds during a pass over a step's batches, besides the gradient sums."""
+
+import math
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.script.loop.collectives.batch_collectives import RoundPosition
+from elaswave.script.loop.collectives.passes import Knowledge
+from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX, RankGradients
+from elaswave.script.loop.gradients.sparse import SparseGradients
+from elaswave.state.numerics.collectives import CollectiveGroup
+from elaswave.state.numerics.sums import Sums
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class PassState:
+    """The state of a step's present pass, which the step's batches fill and its `Reduction` uses.
+
+    Attributes:
+        summed_rounds: the gradient is the sum over so many rounds of batches, and not their mean.
+        has_handed_out: the script has got a batch in this pass.
+        retains_batches: the gradients that enter the sums are kept, so that other scales need no further computation.
+        repeated_batch: the number of the batch that the determinism check has computed twice.
+        once_samples: the samples of `step.once` results that the workers have exchanged.
+    """
+
+    sparse: SparseGradients
+
+    def __init__(self, loop: "Loop", step_number: int, num_batches: int) -> None:
+        self._loop = loop
+        self.step_number = step_number
+        self._num_batches = num_batches
+        self.summed_rounds = 1
+        self.has_handed_out = False
+        self.rank_gradients = RankGradients(())
+        self._retained = list[tuple[float, list[torch.Tensor | None]]]()  # each weight, and its gradients
+        self.retains_batches = False
+        self.repeated_batch = 0
+        self.once_samples = dict[str, Any]()
+
+    def begin(self, sums: Sums) -> None:
+        """Start a pass whose gradients go into these sums."""
+        self.has_handed_out = False
+        self.sparse = SparseGradients(sums.parameters)
+        self.release_gradients(sums)
+
+    def _may_retain(self, sums: Sums) -> bool:
+        """Return whether to keep the gradients until the scales fit; sharded sums keep their own.
+
+        A whole rank has one set of them, but a rank of the Trainer or Lightning one for each of its batches.
+        """
+        ranks = self._loop.ranks
+        if not ranks.are_real or ranks.whole:
+            return ranks.are_real
+        num_elements = math.ceil(self._num_batches / ranks.size) * sum(weight.numel() for weight in sums.parameters)
+        return self._loop.member.is_exact and num_elements <= RETAINED_MAX
+
+    def begin_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
+        """Forget all batches that were computed in this pass, so that they are computed again.
+
+        `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.
+        """
+        loop = self._loop
+        sums.begin(self._num_batches)
+        loop.buffers.discard_batches()
+        loop.assignment.begin_anew()
+        if loop.ranks.is_pass_void:
+            loop.assignment.redistribute({})
+        loop.ranks.is_pass_void = False
+        self.release_gradients(sums)
+        if loop.collectives.has_guessed:
+            loop.script.undo_pass(loop.row_size)
+        loop.script.repeat_pass()
+        loop.collectives.begin_anew(knowledge)
+        loop.rechecks.begin_anew(self.step_number, self._num_batches)
+
+    def add_to_sums(self, sums: Sums, weight: float, *, is_last: bool) -> None:
+        """Add the gradients in `.grad` to the sums, and retain them if other scales shall need no computation."""
+        self.rank_gradients = RankGradients(sums.parameters)
+        if self.retains_batches:
+            self._retained.append((weight, [parameter.grad for parameter in sums.parameters]))
+        sums.accumulate(weight, is_last=is_last, may_overwrite=not self.retains_batches)
+
+    def sum_again(self, sums: Sums) -> None:
+        """Begin the sums anew, and add the retained gradients."""
+        sums.begin(self._num_batches)
+        for number, (weight, gradients) in enumerate(self._retained, 1):
+            sums.prepare_batch()
+            for parameter, gradient in zip(sums.parameters, gradients, strict=True):
+                parameter.grad = gradient
+            sums.accumulate(weight, is_last=number == len(self._retained), may_overwrite=False)
+
+    def release_gradients(self, sums: Sums) -> None:
+        """Free the gradients that are held outside of the sums."""
+        self.rank_gradients = RankGradients(sums.parameters)
+        self._retained = []
+        self.retains_batches = self._may_retain(sums)
+
+    def gradient_group(self, sums: Sums) -> CollectiveGroup | None:
+        """Return the group that transports this step's gradients, as far as that is known.
+
+        Returns None if there is only one worker.
+        """
+        workers = self._loop.workers
+        return workers.collective_backend.present(workers.group, sums.device) if len(workers.ids) > 1 else None

@@ -1,0 +1,267 @@
+"""The end of a pass: the workers exchange their reports, check them, and reduce gradients and buffers."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import finish_reads
+from elaswave.communicator.reports import Reports, maxima, sparse_rows
+from elaswave.core.recheck.referee import Ruling
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.run.event_fields import Error
+from elaswave.run.events import StepPart
+from elaswave.script.loop.buffers.buffers import FirstBatch
+from elaswave.script.loop.collectives.batch_collectives import have_all_results
+from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.loop.steps.pass_state import PassState
+from elaswave.script.loop.steps.shared_batches import BatchTotals, batch_totals, exchange_collected, pending_logs
+from elaswave.state import states
+from elaswave.state.numerics.audit import SumDigests
+from elaswave.state.numerics.sums import Sums
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.steps.step import Step
+
+STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
+RESCALED = (
+    "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
+    "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
+)
+Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
+
+
+class SideReport(NamedTuple):
+    """Something that travels with the reports of a pass, and has nothing to do with its gradients."""
+
+    make: Callable[[], Any]
+    learn: Callable[[list[Any]], None]
+
+
+class Reduction:
+    """One attempt to combine what all workers have computed in a pass over a step's batches."""
+
+    def __init__(self, loop: "Loop", step: "Step", state: PassState, own_collected: Mapping[int, Any]) -> None:
+        self._loop = loop
+        self._step = step
+        self._pass = state
+        self._own_collected = own_collected
+
+    def run(self, sums: Sums) -> bool:
+        """Exchange and reduce the results of all workers, and set the gradients and buffers of the step.
+
+        Returns False if batches are still to be computed, here or elsewhere.
+        """
+        loop = self._loop
+        reports, summaries = self._exchange_reports(sums)
+        largest = summaries["largest"]
+        rechecks = summaries["rechecks"]
+        if self._must_recompute(sums, reports, rechecks, largest):
+            return False
+        self._pass.release_gradients(sums)
+        of_batches: BatchTotals = summaries["batches"]
+        of_batches.check(len(self._step.batches))
+        is_audited = loop.rechecks.audits_sums(rechecks)
+        divisor = (of_batches.weight or 1.0) / self._pass.summed_rounds
+        sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
+        if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):
+            return False
+        used_rows = self._pass.sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
+        statistics, of_first_batch = self._reduce_buffers(reports)
+        has_collected = any(report["collects"] for report in reports)
+        collected = exchange_collected(loop, self._own_collected) if has_collected else []
+        self._pass.once_samples = loop.once.exchange([report["once"] for report in reports])
+        loop.reports.record_ballot(self._step, [] if loop.assignment.piece else sorted(loop.assignment.done))
+        if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
+            return False
+
+        loop.ranks.is_pass_void = False
+        if loop.ranks.size:
+            loop.ranks.snapshots.commit()
+        sums.set_gradients(summaries["touched"], largest)
+        self._pass.sparse.make_sparse(used_rows)
+        self._step.has_finite_gradients = math.inf not in largest
+        sums.rescale(largest)
+        loop.buffers.commit(statistics, len(self._step.batches) * loop.assignment.pieces, of_first_batch)
+        loop.rechecks.note_agreed(rechecks)
+        of_batches.store_in(self._step)
+        self._step.collected = collected
+        return True
+
+    def _exchange_reports(self, sums: Sums) -> Reports:
+        """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
+        loop = self._loop
+        overlaps = loop.engine.computes_alone
+        overlapped_divisor = sums.overlap_remaining(self._pass.gradient_group(sums)) if overlaps else None
+        capture = loop.ranks.snapshots.capture() if loop.ranks.are_several else None
+        pending_reads = [
+            *(capture.pending_reads() if capture else ()),
+            *pending_logs(loop.assignment.done),
+            *sums.pending_reads(),
+            *loop.buffers.pending_reads(),
+            *loop.gradients.pending_reads(),
+            *loop.comparison.pending_reads(),
+            *loop.rechecks.pending_reads(),
+            *loop.engine.pending_reads(),
+        ]
+        finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
+        loop.engine.confirm_results()
+        side_reports = _side_reports(loop)
+        own_report = {
+            "overlapped_divisor": STALE if overlaps and sums.has_stale_overlap else overlapped_divisor,
+            "sparse": self._pass.sparse.report(),
+            "statistics_moved": loop.buffers.has_moved,
+            "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
+            "state": loop.comparison.report(),
+            "failed_check": self._pass.repeated_batch if loop.gradients.has_failed_determinism_check else None,
+            "is_noisy": loop.gradients.is_noisy,
+            "collects": bool(self._own_collected),
+            "once": loop.once.report(),
+            "collectives": loop.collectives.report(),
+            "variables": capture and loop.ranks.snapshots.offer(Meeting.REDUCTION, capture),
+            "side": [side_report.make() for side_report in side_reports],
+        }
+        loop.member.reach(StepPart.REDUCE)
+        activity = f"has computed its batches of step {self._step.number} (pass {self._step.passes})"
+        reports, summaries = loop.workers.exchange(
+            activity,
+            own_report,
+            batches=batch_totals(loop, len(self._step.batches)),
+            largest=maxima(sums.largest),
+            touched=maxima(sums.touched, bool),
+            rechecks=sparse_rows(loop.workers.group, loop.rechecks.report()),
+        )
+        if capture is not None:
+            loop.ranks.snapshots.receive([report["variables"] for report in reports])
+        if not loop.rechecks.doubts_processor([report["failed_check"] for report in reports]):
+            is_known = any(report["is_noisy"] for report in reports)
+            if loop.member.device != CPU and (
+                is_known or any(report["failed_check"] is not None for report in reports)
+            ):
+                self._tolerate_noise(is_news=not is_known)
+            loop.gradients.refuse_if_nondeterministic()  # only now, as a failed exchange leaves worthless gradients
+        for index, side_report in enumerate(side_reports):
+            side_report.learn([report["side"][index] for report in reports])
+        return Reports(reports, summaries)
+
+    def _tolerate_noise(self, *, is_news: bool) -> None:
+        """Go on although a batch doesn't repeat its gradients, and report that if it `is_news`.
+
+        On a device, kernels that add atomically are common, and torch's strict mode doesn't see those of other
+        libraries.
+        """
+        loop = self._loop
+        if is_news and loop.workers.is_first:
+            loop.member.recorder.emit(Error, message=loop.gradients.describe_noise(self._step.number))
+        if is_news:
+            loop.gradients.is_determinism_checked = (
+                False  # the next check is recorded, and tells noise from carried state
+            )
+        loop.rechecks.note_noise()
+        loop.gradients.tolerate_noise()
+
+    def _must_recompute(
+        self, sums: Sums, reports: Sequence[Report], rechecks: Sequence[Report], largest: Sequence[float]
+    ) -> bool:
+        """Return whether the pass must start over, after mending the cause.
+
+        It must if results or buffers differed, a collective's guess was wrong, scales did not fit, or the script
+        changed gradients unseen.
+        """
+        loop = self._loop
+        states_of_workers = [report["state"] for report in reports]
+        if self._is_overruled(sums, loop.rechecks.review_weights(states_of_workers)):
+            return True
+        if not loop.comparison.check(states_of_workers):
+            loop.comparison.equalize_buffers()
+            if not (loop.ranks.are_own and loop.ranks.why_unshrinkable):  # such a loop can't repeat its batches
+                self._pass.begin_anew(sums)
+            return True
+        if self._is_overruled(sums, loop.rechecks.review_determinism([report["failed_check"] for report in reports])):
+            return True
+        of_collectives = [report["collectives"] for report in reports]
+        if (knowledge := loop.collectives.review(of_collectives)) is not None:
+            if loop.workers.agree():
+                self._pass.begin_anew(sums, knowledge)
+            return True
+        ruling = loop.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
+        if self._is_overruled(sums, ruling):
+            return True
+        is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
+        if not (is_stale or sums.needs_rescaling(largest)):
+            return False
+        if loop.workers.agree():
+            if not is_stale:
+                sums.rescale(largest)
+            if self._pass.retains_batches and not is_stale:
+                self._pass.sum_again(sums)
+            elif not loop.gradients.sum_again():
+                if loop.ranks.sharded.are_complete or (loop.ranks.are_real and not is_stale):
+                    loop.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
+                self._pass.begin_anew(sums)
+        return True
+
+    def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
+        """Enforce a ruling of the checks for wrong results and begin the pass anew; return False if there is none.
+
+        If a member fails before all know the ruling, the others come to it again, or to another one.
+        """
+        if ruling is None:
+            return False
+        loop = self._loop
+        if loop.workers.agree():
+            loop.rechecks.referee.enforce(loop.workers, ruling)
+            loop.gradients.forget_determinism_check()
+            self._pass.begin_anew(sums)
+        return True
+
+    def _reduce_gradients(
+        self, sums: Sums, reports: Sequence[Report], total_weight: float, *, is_audited: bool
+    ) -> SumDigests | None:
+        """Reduce the gradient sums of all workers, and return their digests if they are checked in this step."""
+        if len({report["overlapped_divisor"] for report in reports}) > 1:
+            sums.discard_overlapped()  # workers have divided by different weights
+        workers = self._loop.workers
+        group = workers.group
+        reduce = sums.reduce_audited if is_audited else sums.reduce
+        if sums.is_reduced:
+            return reduce(group, total_weight)
+        return workers.collective_backend.carry(
+            group, [group], sums.device, lambda via: reduce(via(group), total_weight)
+        )
+
+    def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, FirstBatch]:
+        """Return the sum of all workers' statistics, and the other buffers after the step's first batch. Collective.
+
+        The sum is None if no statistics have moved.
+        """
+        buffers = self._loop.buffers
+        group = self._loop.workers.group
+        statistics = None
+        if any(report["statistics_moved"] for report in reports):
+            statistics = buffers.own_sums()
+            group.all_reduce(statistics)
+        source = next((member for member, report in enumerate(reports) if report["of_first_batch"]), None)
+        if source is None:
+            return statistics, buffers.of_first_batch
+        sent = states.broadcast(group, [*buffers.of_first_batch], source, self._loop.member.device)
+        return statistics, FirstBatch(*sent)
+
+
+def _side_reports(loop: "Loop") -> list[SideReport]:
+    """Return the reports that other parts of the loop add to the exchange at the end of a pass."""
+    side_reports = [
+        SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
+        SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),
+        *loop.engine.side_reports(),
+    ]
+    if this_worker.is_unedited:
+        side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
+    if loop.ranks.whole > 1:
+        side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
+    if stream := loop.batches.stream:
+        side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
+    return side_reports

@@ -1,0 +1,207 @@
+"""Pauses a step between its rounds, where a framework's loop calls hooks. A round has one batch of each rank.
+
+The Trainer's loop always has the substeps of one rank, so `on_substep_end` runs equally often on every worker. In a
+smaller job, a worker computes several batches of some rounds before that hook, and `.grad` there has the sum of all its
+batches so far.
+
+In a job that shrinks, a worker may compute a batch when the hooks after its round have already run. That batch still
+sees its own round: `sync_gradients`, `num_input_tokens_seen`, and the script's variables that only those hooks change.
+A variable that batches change, too, keeps its latest value, and a message names it. For this, a script with such a hook
+pays for a snapshot of its variables in each substep, and for one more copy of its unsharded gradients.
+
+The same holds for Lightning's `on_train_batch_start`, `on_train_batch_end`, and `optimizer_step` up to its closure.
+They get the worker's first batch of the round, or an earlier one if it has none. A worker without a batch in the first
+round computes one that doesn't count.
+"""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.errors import NotElastic
+from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
+from elaswave.script.kept import is_sharded
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.timeline import Timeline
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.steps.step import Step
+
+END_OF_ROUND: Any = object()  # comes in place of a batch
+SEES_LATER_VALUES = (
+    "a batch is computed after the hooks that follow it, and sees their changes of {paths}. If its loss depends on "
+    "these, the training differs from torchrun's; see docs/replacements.md#without-a-replacement"
+)
+CHANGES_GRADIENTS = (
+    "changes the gradients of the batches so far, which are in the exact sums already",
+    "change them in a hook that comes before the optimizer's step",
+)
+
+
+class RoundHooks:
+    """Lets the hooks between the rounds of one step run once on every worker, whichever batches it computes.
+
+    Args:
+        opens_rounds: the framework also calls hooks when it has a round's first batch; see `opening_round`. So the
+            first round always begins with a batch, and a later one with a batch or a further pause.
+        has_hooks: some of the hooks are the script's, so what they change is recorded.
+        shows_gradients: they find the gradients so far in `.grad`.
+    """
+
+    def __init__(
+        self,
+        loop: "Loop",
+        step: "Step",
+        *,
+        opens_rounds: bool = False,
+        has_hooks: bool = True,
+        shows_gradients: bool = True,
+    ) -> None:
+        self._loop = loop
+        self._step = step
+        self._opens_rounds = opens_rounds
+        self.has_hooks = has_hooks
+        self._shows_gradients = shows_gradients
+        self._is_round_open = not opens_rounds
+        self._size = loop.kind.ranks_in_round
+        self._last_round = math.ceil(len(step.batches) / self._size) - 1
+        self._timeline = Timeline()
+        self._gradients = dict[torch.Tensor, torch.Tensor]()  # of this worker's batches so far, by parameter
+
+    @property
+    def _lacks_first_batch(self) -> bool:
+        return not (self._is_round_open or self._timeline.round)
+
+    @property
+    def needs_stand_in(self) -> bool:
+        """Whether the first round's hooks need a batch that doesn't count, as this worker has none for them."""
+        loop = self._loop
+        if not self._lacks_first_batch:
+            return False
+        first = loop.assignment.first_left if loop.engine.computes_alone else 0
+        return first is None or (self.has_hooks and self._round_for(first, is_last=False) > 0)
+
+    def before(self, number: int, *, is_last: bool) -> Iterator[Any]:
+        """Yield `END_OF_ROUND` for each round that has to end before a batch, which may be this worker's last."""
+        return self._up_to(0 if self._lacks_first_batch else self._round_for(number, is_last=is_last))
+
+    def _round_for(self, number: int, *, is_last: bool) -> int:
+        """Return the round that must have begun when this worker computes a batch."""
+        loop = self._loop
+        if not loop.engine.computes_alone:  # all pause at the same batch, as a hook may gather shards
+            teams = len(loop.workers.ids) // loop.assignment.partners
+            number = len(self._step.batches) if is_last else number - number % teams + teams - 1
+        return min(number // self._size, self._last_round)
+
+    def remaining(self) -> Iterator[Any]:
+        """Yield `END_OF_ROUND` for each round before the last that has not ended yet."""
+        yield from self._up_to(self._last_round)
+        yield from self._open_empty_round()
+
+    def replayed(self) -> Iterator[Any]:
+        """Yield `END_OF_ROUND` for each round but the last, in a replay."""
+        loop = self._loop
+        for number in range(self._last_round):
+            with loop.status.computing(), loop.opening((number + 1) * self._size):  # the journal has nothing of these
+                yield from [END_OF_ROUND] * (1 + self._opens_rounds)
+
+    def _own_number_in(self, round_number: int) -> int:
+        """Return the number of the batch that this worker's own rank has in a round."""
+        return round_number * self._size + self._loop.assignment.turn % self._size
+
+    def _up_to(self, wanted: int) -> Iterator[Any]:
+        """Yield `END_OF_ROUND`, at which the framework runs its hooks, until the round `wanted` has begun."""
+        loop = self._loop
+        timeline = self._timeline
+        timeline.show(timeline.round)  # a pass may have been undone
+        while timeline.round < wanted:
+            yield from self._open_empty_round()
+            number = self._own_number_in(timeline.round + 1)
+            before = None
+            if self.has_hooks:
+                loop.seed_generators(self._step.number, self._step.passes, timeline.round, AFTER_BATCHES)
+                before = loop.script.snapshot()
+            with loop.opening(number), loop.collectives.between_rounds(number), self._showing_gradients():
+                yield END_OF_ROUND
+            if self.has_hooks:
+                loop.buffers.adopt_changes()
+            timeline.add_round(before)
+            self._is_round_open = not self._opens_rounds
+        if timeline.round == self._last_round and not self._opens_rounds:
+            self._gradients.clear()
+
+    def _open_empty_round(self) -> Iterator[Any]:
+        """Yield a pause for the hooks that open the present round, if this worker has had no batch in it."""
+        if not self._is_round_open:
+            self._is_round_open = True
+            with self._loop.opening(self._own_number_in(self._timeline.round)):
+                yield END_OF_ROUND
+
+    @contextmanager
+    def opening_round(self, *, has_hooks: bool) -> Iterator[None]:
+        """Interrupt the open batch for the hooks that begin the present round; `has_hooks`: the script has some."""
+        loop = self._loop
+        if loop.replay.is_on or not loop.status.is_computing:
+            yield
+            return
+        number = self._own_number_in(self._timeline.round)
+        with self._outside_of_batch(number) if has_hooks else nullcontext(), loop.collectives.between_rounds(number):
+            yield
+        if self._timeline.round == self._last_round:
+            self._gradients.clear()
+
+    @contextmanager
+    def _outside_of_batch(self, number: int) -> Iterator[None]:
+        """Give hooks the present round and the rank of batch `number`, and the open batch its own state afterwards."""
+        loop = self._loop
+        timeline = self._timeline
+        open_batch = loop.status.open_batch or 0
+        shown_round = min(open_batch // self._size, timeline.round)
+        timeline.leave_round(shown_round)
+        generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.attribute_generators)
+        with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
+            loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
+            before = loop.script.snapshot() if self._last_round else None  # one round has no late batch
+            yield
+            timeline.amend_round(before)
+        loop.buffers.adopt_changes()
+        loop.status.open_batch = open_batch
+        timeline.show(shown_round)
+
+    @contextmanager
+    def computing(self, number: int) -> Iterator[None]:
+        """Show a batch the script's variables as the hooks before its round have left them."""
+        timeline = self._timeline
+        self._is_round_open = True
+        own_round = min(number // self._size, timeline.round)
+        with timeline.in_round(own_round):
+            yield
+        if own_round < timeline.round and timeline.unrecorded:
+            paths = format_paths(sorted(timeline.unrecorded))
+            self._loop.hints.notices.tell("late batch", SEES_LATER_VALUES.format(paths=paths))
+
+    @torch.no_grad()
+    def add_gradients(self) -> None:
+        """Add the present batch's gradients to those that the next hooks see, as DDP leaves them in `.grad`."""
+        are_shown = self._shows_gradients and self._timeline.round < self._last_round
+        for parameter in self._loop.kept.summed_parameters() if are_shown else ():
+            if parameter.grad is not None and not is_sharded(parameter):
+                earlier = self._gradients.get(parameter)
+                self._gradients[parameter] = parameter.grad.clone() if earlier is None else earlier.add_(parameter.grad)
+
+    @contextmanager
+    def _showing_gradients(self) -> Iterator[None]:
+        """Put the gradients so far into `.grad` in this context; raise NotElastic if they are changed there."""
+        shown = [(parameter, gradient, gradient._version) for parameter, gradient in self._gradients.items()]
+        for parameter, gradient, _ in shown:
+            parameter.grad = gradient
+        yield
+        for parameter, gradient, version in shown:
+            if parameter.grad is not gradient or gradient._version != version:
+                raise NotElastic("a hook", "between two batches", *CHANGES_GRADIENTS)
+            parameter.grad = None
