@@ -10,7 +10,7 @@ import pytest
 TESTS = Path(__file__).parents[1]
 CHECKED = ("unit", "simulation")  # the folders in which `make check` looks
 STARTS_PROCESSES = re.compile(r"\b(subprocess|multiprocessing|os\.fork|num_workers|MiniJob|Starter|Terminal|warm\.)")
-LONG_FILES = ("unit/test_on_device.py", "unit/kernels/test_in_triton.py", "multiprocess/test_package.py")
+LONG_FILES = ("unit/test_on_device.py", "unit/base/kernels/test_in_triton.py", "multiprocess/test_package.py")
 """They begin first: at the end of a run, each would leave all other cores idle."""
 TOPICS = {
     "trainer": r"(?<!launch_)trainer(?!s)|transformers|trl",

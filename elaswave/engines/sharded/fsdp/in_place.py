@@ -1,6 +1,6 @@
 """Reshards FSDP2 units in place for another number of workers.
 
-torch has no function for that, so this module sets the fields one by one. `tests/unit/sharded/test_torch_fsdp.py` names
+torch has no function for that, so this module sets the fields one by one. `tests/unit/engines/sharded/test_torch_fsdp.py` names
 the fields that a newer torch has changed.
 """
 

@@ -1,1 +1,1 @@
-"""One step or evaluation: its batches are assigned to workers, computed by the script, and reduced. Begin with `step`."""
+"""One step or evaluation: its batches are assigned, computed by the script, and reduced. Begin with `step`."""

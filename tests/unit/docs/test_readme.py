@@ -7,7 +7,7 @@ from pathlib import Path
 
 from support import goodput
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def first_script(page: str) -> str:

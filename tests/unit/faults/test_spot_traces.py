@@ -19,7 +19,7 @@ from elaswave.lab.cli import simulate
 from elaswave.lab.simulator.agreement import agreement_s
 from elaswave.state.zero import snapshot_ring
 
-CONFIG = str(Path(__file__).parents[2] / "configs/train/gpt_pipeline.toml")
+CONFIG = str(Path(__file__).parents[3] / "configs/train/gpt_pipeline.toml")
 
 
 def as_json(counts, gap=300):

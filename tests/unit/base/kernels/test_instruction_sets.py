@@ -14,7 +14,7 @@ import torch
 
 from elaswave.base.kernels import library, loops
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 COMPILER = shutil.which("gcc")
 KINDS = {
     "x86-64": {"sse2"},

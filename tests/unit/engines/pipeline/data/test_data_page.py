@@ -7,7 +7,7 @@ from pathlib import Path
 
 from support.documented import section
 
-PAGE = Path(__file__).parents[3] / "docs" / "pipeline.md"
+PAGE = Path(__file__).parents[5] / "docs" / "pipeline.md"
 
 
 def test_the_example_trains(tmp_path: Path) -> None:

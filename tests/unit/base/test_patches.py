@@ -149,12 +149,12 @@ elaswave.Job, elaswave.load_config(None, [])
 from support.patches import changed_attributes, in_use
 assert not in_use and not [*changed_attributes()], (in_use, [*changed_attributes()])
 """
-    subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1], check=True, timeout=120)
+    subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[2], check=True, timeout=120)
 
 
 @pytest.mark.slow
 def test_all_targets_are_there():
-    """Every other test of a patch checks its targets, too. Only `kernels/test_in_triton.py` can import Triton."""
+    """Every other test of a patch checks its targets, too. Only `base/kernels/test_in_triton.py` can import Triton."""
     wanted = f"not {{patch.package, patch.name}} & {OPTIONAL}"
     missing = f"{{patch.problem() for _, patch in declared_patches() if {wanted}}}"
     command = [
@@ -163,6 +163,6 @@ def test_all_targets_are_there():
         f"import support.titan_on_cpu; from elaswave.base.patches import *; print({missing})",
     ]
     done = subprocess.run(
-        command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=True, timeout=250
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True, timeout=250
     )
     assert done.stdout.splitlines()[-1] == "{None}"

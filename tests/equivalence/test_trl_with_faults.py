@@ -1,6 +1,6 @@
 """Trainers of TRL that lose workers and generation servers end as one process does that gets the same answers.
 
-The default suite has one such job, in `test_frameworks_wounded.py`, where TRL is imported anyway.
+The default suite has one such job, in `test_frameworks_with_faults.py`, where TRL is imported anyway.
 """
 
 import json
