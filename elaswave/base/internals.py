@@ -1,7 +1,7 @@
 """The private names of other libraries that ElasWave relies on, and the methods that it replaces whole.
 
-Each engine and adapter checks its declaration before the first step. `tests/unit/base/test_internals.py` finds names that
-are missing here, and `docs/extending.md` says how to add one.
+Each engine and adapter checks its declaration before the first step. `tests/unit/base/test_internals.py` finds names
+that are missing here, and `docs/extending.md` says how to add one.
 
 `rewrites` also has the methods on whose order of calls our code relies. The fields of a `Patch` look like this:
 

@@ -120,7 +120,7 @@ SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabr
 @cache
 def sources():
     paths = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py")}
-    return {name: path.read_text() for name, path in paths.items() if not name.startswith("lab/")}
+    return {name: path.read_text() for name, path in paths.items() if not name.startswith(("lab/", "continual/"))}
 
 
 def patches_for(file):

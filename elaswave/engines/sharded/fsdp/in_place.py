@@ -1,7 +1,7 @@
 """Reshards FSDP2 units in place for another number of workers.
 
-torch has no function for that, so this module sets the fields one by one. `tests/unit/engines/sharded/test_torch_fsdp.py` names
-the fields that a newer torch has changed.
+torch has no function for that, so this module sets the fields one by one.
+`tests/unit/engines/sharded/test_torch_fsdp.py` names the fields that a newer torch has changed.
 """
 
 from collections.abc import Hashable, Sequence
