@@ -20,8 +20,8 @@ from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import started_ticks
 from elaswave.config import Config
 from elaswave.control.protocol.secret import variables_on_one_machine
+from elaswave.faults.external_injector import Nemesis
 from elaswave.faults.hosts import Hosts, address
-from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
 from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.command import Command, elaswave_command, short_path
@@ -36,7 +36,7 @@ from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.event_reading import RawEvent, as_mapping
-from elaswave.run.event_skimming import skim
+from elaswave.run.event_sampling import skim
 from elaswave.run.events import Kind, Recorder
 from elaswave.state.checkpoint import folders
 

@@ -9,7 +9,7 @@ from elaswave.cli import launch, report
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
 from elaswave.reports.history import History
-from elaswave.reports.recoveries import MeasuredRecovery
+from elaswave.reports.mttr import MeasuredRecovery
 from elaswave.reports.runs import write_report
 
 CONFIG = "configs/train/gpt_tiny.toml"

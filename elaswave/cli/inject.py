@@ -12,11 +12,11 @@ from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.cli.preflight import read_scenario
 from elaswave.config import ENDLESS, from_mapping
 from elaswave.errors import ConfigError
+from elaswave.faults.coordination import claim, send_order
+from elaswave.faults.external_injector import NEEDS_ELASTIC_JOB, Nemesis
 from elaswave.faults.fault import KINDS, Fault
 from elaswave.faults.hosts import find_router
 from elaswave.faults.kinds import Wrong
-from elaswave.faults.nemesis import NEEDS_ELASTIC_JOB, Nemesis
-from elaswave.faults.orders import claim, send_order
 from elaswave.faults.scenario import Scenario, check_limits, from_values, limits_of
 from elaswave.reports.state import RunState
 from elaswave.run.event_files import Follower, JsonlSink

@@ -13,8 +13,7 @@ from elaswave.base.formatting import duration, percent
 from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.reports.console import STATE_STYLES, output_width
 from elaswave.reports.held_out import by_set, held_out_summary
-from elaswave.reports.period_text import period_table
-from elaswave.reports.recovery_text import recovery_table
+from elaswave.reports.mttr_text import recovery_table
 from elaswave.reports.runs import write_report
 from elaswave.reports.script_report import restart_table, script_facts
 from elaswave.reports.summary import (
@@ -27,6 +26,7 @@ from elaswave.reports.summary import (
     snapshots_text,
     trace_text,
 )
+from elaswave.reports.throughput_text import period_table
 from elaswave.run.run_folder import describe_trainings, find_run
 
 EPILOG = """\

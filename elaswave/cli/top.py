@@ -15,7 +15,7 @@ from elaswave.reports.live_run import LiveRun
 from elaswave.reports.runs import is_over
 from elaswave.reports.top_screen import screen
 from elaswave.run.event_files import Follower
-from elaswave.run.event_skimming import skim
+from elaswave.run.event_sampling import skim
 from elaswave.run.run_folder import describe_trainings, find_run
 
 REFRESH_S = 0.25

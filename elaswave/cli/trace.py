@@ -19,7 +19,7 @@ from elaswave.cli.agents import STOP_MARGIN_S, Agents, JobSpec, RunObserver, age
 from elaswave.config import Config
 from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
-from elaswave.faults.trace import Period, TraceReplay, best_fixed_size, read_trace
+from elaswave.faults.spot_trace import Period, TraceReplay, best_fixed_size, read_trace
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import TORCHRUN_MODULE
 from elaswave.launch.stop_deadline import StopDeadline

@@ -13,7 +13,7 @@ from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.round_runner import AGAIN
 from elaswave.launch.worker.trial_course import STEPS, Kill, Milestone, Reached
 from elaswave.reports.comparison import compare
-from elaswave.reports.recoveries import recoveries
+from elaswave.reports.mttr import recoveries
 from elaswave.state.numerics.attention_price import SUBJECT
 
 KILLED_STEP = 4

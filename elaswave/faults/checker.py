@@ -9,7 +9,7 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
-from elaswave.faults.leftovers import left_over
+from elaswave.faults.resource_leaks import left_over
 from elaswave.faults.run_record import Event, RunRecord, read_record
 from elaswave.run.events import Kind, StepPart
 

@@ -54,7 +54,7 @@ class Worker:
 
     job: "Member"
     name: str  # unique name of the fault in this run, and the rank; seeds random choices
-    released: Callable[[], bool]  # whether somebody has released this worker, see `orders.release`
+    released: Callable[[], bool]  # whether somebody has released this worker, see `coordination.release`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

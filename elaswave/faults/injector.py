@@ -13,9 +13,9 @@ from elaswave.base.grouping import grouped
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
 from elaswave.errors import ConfigError, LaunchError
+from elaswave.faults.coordination import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
+from elaswave.faults.external_injector import choose_victims
 from elaswave.faults.fault import Fault, Worker
-from elaswave.faults.nemesis import choose_victims
-from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
 from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
 from elaswave.reports.ranks import RankState
 from elaswave.run.events import Recorder, StepPart
@@ -29,7 +29,7 @@ class Injector:
     """The probe that injects faults into this worker, called with (step, point, job) at every point a fault may name.
 
     Each fault hits each of its victims once in the life of the run, whatever process holds the rank: claims are files,
-    so that a replacement that repeats the step is spared. The run folder may bring more: see `orders`.
+    so that a replacement that repeats the step is spared. The run folder may bring more: see `coordination`.
 
     Args:
         path: the scenario's file, if the scenario is yet to be checked against the engine.

@@ -15,7 +15,7 @@ from elaswave.config.section import Section
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Victim
 from elaswave.faults.kinds import Target
-from elaswave.faults.trace import TRACE_SUFFIX, TraceReplay
+from elaswave.faults.spot_trace import TRACE_SUFFIX, TraceReplay
 
 __all__ = [
     "Fault",

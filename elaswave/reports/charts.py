@@ -9,8 +9,8 @@ from elaswave.base.formatting import duration, percent
 from elaswave.base.grouping import grouped
 from elaswave.reports import markup
 from elaswave.reports.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
-from elaswave.reports.pace import downsample
-from elaswave.reports.recoveries import MeasuredRecovery
+from elaswave.reports.mttr import MeasuredRecovery
+from elaswave.reports.rate_meter import downsample
 from elaswave.reports.steps import PART_STEPS, Ledger
 from elaswave.reports.summary import RunReport
 from elaswave.reports.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, RankPlan, Window

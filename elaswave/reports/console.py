@@ -19,8 +19,8 @@ from rich.text import Text
 
 from elaswave.base.formatting import counted, duration
 from elaswave.reports.live_run import LiveRun
-from elaswave.reports.pace import Pace
-from elaswave.reports.recovery_text import recovered_line, recovery_table
+from elaswave.reports.mttr_text import recovered_line, recovery_table
+from elaswave.reports.rate_meter import Pace
 from elaswave.reports.sinks import LoggingWorker
 from elaswave.reports.state import Line, RunState, RunStatus, Tone
 from elaswave.run.event_fields import UNSAVED

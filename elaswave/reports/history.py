@@ -33,7 +33,7 @@ from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time
 from elaswave.run.events import Kind
 
 if TYPE_CHECKING:  # it imports numpy
-    from elaswave.reports.folding import FoldedSteps
+    from elaswave.reports.compaction import FoldedSteps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

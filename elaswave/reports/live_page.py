@@ -8,9 +8,9 @@ from elaswave.reports import markup
 from elaswave.reports.charts import LEGEND, fault_marks, mttr_chart
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.markup import LEFT, RIGHT, WIDTH, Markup, document, el, figure, join, path, section
+from elaswave.reports.mttr import MeasuredRecovery
+from elaswave.reports.mttr_text import recovery_line
 from elaswave.reports.ranks import RankState
-from elaswave.reports.recoveries import MeasuredRecovery
-from elaswave.reports.recovery_text import recovery_line
 
 REFRESH_MS = 1000
 HEIGHT = 208.0

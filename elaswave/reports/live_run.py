@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from elaswave.reports.history import build_history
-from elaswave.reports.recoveries import MeasuredRecovery, recoveries
+from elaswave.reports.mttr import MeasuredRecovery, recoveries
 from elaswave.reports.state import RunState
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import PHASES, Kind

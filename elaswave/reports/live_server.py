@@ -15,7 +15,7 @@ from elaswave.reports.live_run import LiveRun
 from elaswave.reports.prometheus import metrics_text
 from elaswave.reports.runs import is_over
 from elaswave.run.event_files import Follower
-from elaswave.run.event_skimming import skim
+from elaswave.run.event_sampling import skim
 
 REQUESTS_MAX = 32  # answered at once; others are turned away
 REQUEST_TIMEOUT_S = 10.0

@@ -12,13 +12,13 @@ from elaswave.reports.held_out import accuracy_text, by_set, held_out_summary, l
 from elaswave.reports.history import config_toml, faults_toml
 from elaswave.reports.live_page import curve
 from elaswave.reports.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
-from elaswave.reports.period_text import left_columns, period_notes, period_rows
-from elaswave.reports.recoveries import Healing, MeasuredRecovery
-from elaswave.reports.recovery_text import PART_TITLES
+from elaswave.reports.mttr import Healing, MeasuredRecovery
+from elaswave.reports.mttr_text import PART_TITLES
 from elaswave.reports.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.state import RunStatus
 from elaswave.reports.summary import RunReport, backends_text, devices_text, energy_text, rechecks_text, snapshots_text
+from elaswave.reports.throughput_text import left_columns, period_notes, period_rows
 from elaswave.reports.timeline import rank_plans, windows
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.event_reading import is_time

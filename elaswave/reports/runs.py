@@ -34,7 +34,7 @@ def read_history(run_folder: str | Path) -> "History":
 def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History":
     """Read the history of a run for its report, in little memory even if the run is long.
 
-    With more than `bytes_min` of events, ordinary steps are kept as a few numbers each; see `folding`.
+    With more than `bytes_min` of events, ordinary steps are kept as a few numbers each; see `compaction`.
     """
     from elaswave.reports.history import build_history
     from elaswave.reports.steps import micro_batches_per_step
@@ -44,7 +44,7 @@ def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History
     micro_batches = micro_batches_per_step(config)
     with suppress(OSError):  # a spare's file has just got its final name
         if micro_batches is not None and sum(path.stat().st_size for path in paths) > bytes_min:
-            from elaswave.reports.folding import Irregular, fold
+            from elaswave.reports.compaction import Irregular, fold
 
             with suppress(Irregular):
                 events, folded = fold(paths, micro_batches)
@@ -76,9 +76,9 @@ def _is_running(agent: "Agent") -> bool | None:
 
 def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "RunReport":
     """Write report.json, report.html and trace.json; the reference is a run of the same config without faults."""
+    from elaswave.reports.chrome_trace import trace
     from elaswave.reports.page import page
     from elaswave.reports.summary import build_report, json_parts
-    from elaswave.reports.trace import trace
 
     folder = Path(run_folder)
     history = read_long_history(folder) if reference is None else read_history(folder)  # a comparison needs all steps

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from statistics import median
 
 from elaswave.base.formatting import duration, percent, text_table
-from elaswave.reports.pace import steps_rate_text
+from elaswave.reports.rate_meter import steps_rate_text
 from elaswave.reports.script_run import Restart, ScriptRun
 from elaswave.reports.state import RunState
 

@@ -11,8 +11,8 @@ from statistics import median
 from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
 from elaswave.reports.held_out import held_out_line
-from elaswave.reports.pace import USUAL_STEPS, Pace, Point, downsample
 from elaswave.reports.ranks import Agent, RankState
+from elaswave.reports.rate_meter import USUAL_STEPS, Pace, Point, downsample
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
 from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting

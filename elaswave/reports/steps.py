@@ -16,7 +16,7 @@ from elaswave.run.event_fields import Commit
 from elaswave.run.event_reading import as_mapping
 
 if TYPE_CHECKING:
-    from elaswave.reports.folding import FoldedSteps
+    from elaswave.reports.compaction import FoldedSteps
 
 # one wrong number in a file must not exhaust the memory
 GAPS_MAX = 1000

@@ -17,11 +17,11 @@ from elaswave.config import ENDLESS
 from elaswave.reports import steps
 from elaswave.reports.comparison import Comparison, Verdict, compare
 from elaswave.reports.history import History
-from elaswave.reports.pace import rate_number, steps_rate_text
-from elaswave.reports.periods import Throughput, throughput_of
-from elaswave.reports.recoveries import Healing, MeasuredRecovery, PlannedChange, changes, healings, recoveries
+from elaswave.reports.mttr import Healing, MeasuredRecovery, PlannedChange, changes, healings, recoveries
+from elaswave.reports.rate_meter import rate_number, steps_rate_text
 from elaswave.reports.state import RunStatus
 from elaswave.reports.steps import Ledger, Rate, ledger, rates
+from elaswave.reports.throughput import Throughput, throughput_of
 from elaswave.reports.timeline import Utilization, busy_steps, rank_plans
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase

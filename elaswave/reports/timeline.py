@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from elaswave.base.grouping import grouped
 from elaswave.reports.history import History
-from elaswave.reports.recoveries import MeasuredRecovery
+from elaswave.reports.mttr import MeasuredRecovery
 from elaswave.run.event_fields import ClocksApplied, Recovered, Span
 from elaswave.run.events import PHASES, StepPart
 

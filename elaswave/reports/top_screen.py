@@ -10,8 +10,8 @@ from rich.text import Text
 from elaswave.base.formatting import duration, percent, ranges_text, size
 from elaswave.reports.console import GAP, STATE_STYLES, STYLES, headline
 from elaswave.reports.live_run import LiveRun
+from elaswave.reports.mttr_text import recovery_line
 from elaswave.reports.ranks import RankState
-from elaswave.reports.recovery_text import recovery_line
 
 OTHER_LINES = 12  # lines of the screen that don't show ranks
 RANKS_MIN = 4

@@ -17,7 +17,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypedDict, TypeVar, datacl
 
 from elaswave.base.formatting import duration, size
 from elaswave.run.events import Kind
-from elaswave.run.shares import Share
+from elaswave.run.work_assignment import Share
 
 T = TypeVar("T")
 

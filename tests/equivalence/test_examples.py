@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.training import ROOT, MiniJob, Starter, digests, fault
 
-from elaswave.faults.leftovers import left_over
+from elaswave.faults.resource_leaks import left_over
 from elaswave.faults.run_record import read_record
 
 EXAMPLES = ROOT / "examples"

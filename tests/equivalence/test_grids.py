@@ -7,7 +7,7 @@ import pytest
 from support.combinations import only
 from support.training import HELD_S, MiniJob, Starter, check_rounds, digests, fault, history_of, wait_until
 
-from elaswave.faults.orders import release
+from elaswave.faults.coordination import release
 from elaswave.reports.summary import energy_of
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase, StepPart

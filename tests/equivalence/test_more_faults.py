@@ -8,7 +8,7 @@ import pytest
 from support.training import MiniJob, Starter, digests, history_of
 
 from elaswave.base.clock import Deadline
-from elaswave.faults.nemesis import Nemesis
+from elaswave.faults.external_injector import Nemesis
 from elaswave.faults.scenario import Fault, Scenario, What, scenario_toml
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.reports.history import History

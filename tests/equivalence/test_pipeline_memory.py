@@ -9,7 +9,7 @@ from elaswave.cli.plan import forecast, view_of
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.footprint import footprint_of
 from elaswave.engines.pipeline.planner.memory import peak_of_join
-from elaswave.faults.orders import release
+from elaswave.faults.coordination import release
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 
 CONFIG = """

@@ -11,7 +11,7 @@ from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.faults.checker import check, violations
-from elaswave.reports.recoveries import recoveries
+from elaswave.reports.mttr import recoveries
 
 SCRIPT = str(ROOT / "tests/support/sharded_mixture.py")
 RESULT = re.compile(r"^evaluated.*", re.MULTILINE)

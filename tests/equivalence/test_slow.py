@@ -12,7 +12,7 @@ import pytest
 from support.steady import LAYER_S
 from support.training import MiniJob, Starter, as_soon_as, digests, history_of
 
-from elaswave.faults.orders import send_order
+from elaswave.faults.coordination import send_order
 from elaswave.faults.scenario import Fault, Scenario
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.launch.bootstrap import EXIT_FENCED

@@ -7,7 +7,7 @@ from support import given_times
 from support.training import MiniJob, Starter, digests, fault, history_of, wait_until
 
 from elaswave.core.choice import Choice
-from elaswave.faults.orders import release
+from elaswave.faults.coordination import release
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind

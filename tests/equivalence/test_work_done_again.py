@@ -6,7 +6,7 @@ import pytest
 from support.training import Starter, digests, fault, history_of
 
 from elaswave.engines.pipeline.planner.plan import PASSES
-from elaswave.reports.recoveries import recoveries
+from elaswave.reports.mttr import recoveries
 from elaswave.reports.steps import ledger
 
 VICTIMS_SHARE = 1 / 4

@@ -11,7 +11,7 @@ import pytest
 from support.launch_job import ToyJob
 
 from elaswave.base.formatting import duration
-from elaswave.reports.recoveries import recoveries
+from elaswave.reports.mttr import recoveries
 from elaswave.reports.runs import read_history
 
 LAUNCH = """

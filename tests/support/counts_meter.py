@@ -25,7 +25,7 @@ from elaswave.engines.pipeline.execution.executor import Executor
 from elaswave.engines.pipeline.execution.meter import Meter as LayerTimes
 from elaswave.engines.pipeline.migration import Migration
 from elaswave.engines.pipeline.rechecks import LayersRechecks
-from elaswave.faults.orders import Orders
+from elaswave.faults.coordination import Orders
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.loop.steps.once import Once

@@ -27,7 +27,7 @@ from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config, given
 from elaswave.faults.fault import KINDS, Fault
-from elaswave.faults.trace import TraceReplay
+from elaswave.faults.spot_trace import TraceReplay
 from elaswave.launch.agent import torchrun_flags
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind

@@ -20,7 +20,7 @@ from support.job_budget import count_job
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
-from elaswave.faults.orders import ranks_hit, release
+from elaswave.faults.coordination import ranks_hit, release
 from elaswave.faults.scenario import from_values, scenario_toml
 from elaswave.lab.bench import miniature
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S

@@ -7,7 +7,7 @@ from elaswave.core.member import Member
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
 from elaswave.launch.command import tell_user
 from elaswave.run.event_fields import Replanned
-from elaswave.run.shares import Share, new_plan_line
+from elaswave.run.work_assignment import Share, new_plan_line
 
 REPEAT_STEPS = 1000
 

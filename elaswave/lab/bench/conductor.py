@@ -7,7 +7,7 @@ from typing import Any
 from elaswave.base.clock import Deadline
 from elaswave.errors import BenchError
 from elaswave.faults import kinds
-from elaswave.faults.orders import release
+from elaswave.faults.coordination import release
 from elaswave.faults.scenario import What
 from elaswave.lab.bench.miniature import MiniJob
 from elaswave.lab.bench.schedules import FaultSchedule

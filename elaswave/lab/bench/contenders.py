@@ -11,7 +11,7 @@ from elaswave.lab.bench import fine_tuning, jobs, sizes, train
 from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
 from elaswave.lab.bench.sizes import STATE_BYTES, WEIGHT_BYTES
 from elaswave.launch.launch_settings import SPARES_VARIABLE, free_port
-from elaswave.reports.recoveries import recoveries
+from elaswave.reports.mttr import recoveries
 from elaswave.reports.runs import read_history
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected

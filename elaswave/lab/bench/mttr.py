@@ -81,7 +81,7 @@ from elaswave.lab.bench.result import (
 )
 from elaswave.reports.charts import SEGMENTS
 from elaswave.reports.history import config_toml
-from elaswave.reports.recoveries import recoveries
+from elaswave.reports.mttr import recoveries
 from elaswave.run import run_folder
 from elaswave.run.events import Phase, phase_title
 from elaswave.run.run_folder import EVENTS_FOLDER

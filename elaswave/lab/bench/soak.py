@@ -29,7 +29,7 @@ from elaswave.lab.bench.result import PROGRESS, Result, at_least, at_most, summa
 from elaswave.lab.bench.vitals import Sample, growth, sample_process
 from elaswave.launch import launch_settings
 from elaswave.reports.history import build_history
-from elaswave.reports.recoveries import MeasuredRecovery, recoveries
+from elaswave.reports.mttr import MeasuredRecovery, recoveries
 from elaswave.reports.state import RunState
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected

@@ -20,7 +20,7 @@ from elaswave.engines.pipeline.footprint import footprint_of
 from elaswave.engines.pipeline.planner.dvfs import profile_of as clocks_of
 from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
-from elaswave.faults.trace import read_trace
+from elaswave.faults.spot_trace import read_trace
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, Cluster, SpotCapacity, is_beyond_limit
 from elaswave.lab.simulator.goodput import SimulatedJob, Study, by_policy, page, report_of, summary
 from elaswave.lab.simulator.workload import SimulatedWork

@@ -15,7 +15,7 @@ from elaswave.control.primary.membership import MembershipState, NodeState, next
 from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
 from elaswave.control.size import SUPPORTED_NODES, SUPPORTED_WORKERS, why_too_large
 from elaswave.errors import ConfigError, ElasWaveError
-from elaswave.faults.trace import Trace
+from elaswave.faults.spot_trace import Trace
 from elaswave.state.zero import snapshot_ring
 
 # What goes wrong in a cluster, and when: drawn once from rates, the same for every policy. Failures of devices and

@@ -16,7 +16,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
 from elaswave.engines.pipeline.planner.plan import PASSES
-from elaswave.faults.trace import best_fixed_size
+from elaswave.faults.spot_trace import best_fixed_size
 from elaswave.lab.policies import TITLES
 from elaswave.lab.simulator.agreement import agreement_s
 from elaswave.lab.simulator.cluster import (

@@ -11,11 +11,11 @@ from typing import Any
 from elaswave.base import outages
 from elaswave.base.topology import View, ViewMember, lost_between
 from elaswave.reports.history import build_history
-from elaswave.reports.recoveries import recoveries
-from elaswave.reports.recovery_text import recovered_line
+from elaswave.reports.mttr import recoveries
+from elaswave.reports.mttr_text import recovered_line
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import as_integer
-from elaswave.run.event_skimming import events_since
+from elaswave.run.event_sampling import events_since
 from elaswave.run.events import Kind
 from elaswave.run.run_folder import current_run_folder, of_newest_training
 

@@ -6,7 +6,7 @@ import pytest
 from support.events import CONFIG, Kill, MadeUpRun, write_run
 
 from elaswave.cli.main import main
-from elaswave.faults.orders import claim
+from elaswave.faults.coordination import claim
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 

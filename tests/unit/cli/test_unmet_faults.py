@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from elaswave.cli.main import main
-from elaswave.faults.nemesis import Nemesis
-from elaswave.faults.orders import claim
+from elaswave.faults.coordination import claim
+from elaswave.faults.external_injector import Nemesis
 from elaswave.faults.scenario import Fault, Scenario, Victim, load, scenario_toml
 from elaswave.run.event_fields import FaultInjected, Wrong
 from elaswave.run.event_files import JsonlSink

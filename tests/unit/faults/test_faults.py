@@ -18,9 +18,9 @@ from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults import injector as injecting
+from elaswave.faults.coordination import claim, release
+from elaswave.faults.external_injector import Nemesis
 from elaswave.faults.injector import Injector
-from elaswave.faults.nemesis import Nemesis
-from elaswave.faults.orders import claim, release
 from elaswave.faults.run_record import wrong_with
 from elaswave.faults.scenario import Fault, Scenario, What, load
 from elaswave.reports.ranks import RankState

@@ -16,10 +16,10 @@ from support.set_clock import SetClock
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
 from elaswave.errors import ConfigError
+from elaswave.faults.coordination import Orders, agree_on_victims, send_order
+from elaswave.faults.external_injector import Nemesis, choose_victims
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
-from elaswave.faults.nemesis import Nemesis, choose_victims
-from elaswave.faults.orders import Orders, agree_on_victims, send_order
 from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_limits, limits_of, load
 from elaswave.reports.ranks import RankState
 from elaswave.run.events import Kind, Recorder

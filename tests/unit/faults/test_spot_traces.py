@@ -14,7 +14,7 @@ from elaswave.cli.trace import WorkLedger, check_replay
 from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
 from elaswave.faults.scenario import replay_in
-from elaswave.faults.trace import FixedSizeJob, Trace, best_fixed_size, read_trace
+from elaswave.faults.spot_trace import FixedSizeJob, Trace, best_fixed_size, read_trace
 from elaswave.lab.cli import simulate
 from elaswave.lab.simulator.agreement import agreement_s
 from elaswave.state.zero import snapshot_ring

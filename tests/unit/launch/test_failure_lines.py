@@ -5,8 +5,8 @@ from support.events import START_T, Kill, MadeUpRun, worker_id, write_run
 from elaswave.base.topology import View, ViewMember
 from elaswave.launch.agent.failure_lines import FailureLines
 from elaswave.launch.agent.join_lines import join_line, without_stateless
-from elaswave.reports.recoveries import recoveries
-from elaswave.reports.recovery_text import recovered_line
+from elaswave.reports.mttr import recoveries
+from elaswave.reports.mttr_text import recovered_line
 from elaswave.reports.runs import read_history
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 

@@ -6,11 +6,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.events import CONFIG, Kill, MadeUpRun, as_json, worker_id
 
+from elaswave.reports.chrome_trace import trace
 from elaswave.reports.history import build_history
 from elaswave.reports.page import page
 from elaswave.reports.state import RunState, RunStatus
 from elaswave.reports.summary import build_report
-from elaswave.reports.trace import trace
 from elaswave.run.events import Kind
 
 

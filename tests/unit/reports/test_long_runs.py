@@ -11,7 +11,7 @@ from elaswave.reports.live_run import LiveRun
 from elaswave.reports.page import page
 from elaswave.reports.runs import read_history, read_long_history
 from elaswave.reports.summary import build_report
-from elaswave.run import event_skimming
+from elaswave.run import event_sampling
 from elaswave.run.event_files import Follower
 
 STEPS = 1200
@@ -61,14 +61,14 @@ def test_a_report_from_folded_steps_finds_the_same(folder):
 
 def test_a_sample_shows_the_same_state_and_recoveries_and_then_follows_the_run(folder, tmp_path, monkeypatch):
     folder = shutil.copytree(folder, tmp_path / "run")
-    monkeypatch.setattr(event_skimming, "WHOLE_BYTES_MAX", 0)
-    monkeypatch.setattr(event_skimming, "ENDS_BYTES", 0)
-    monkeypatch.setattr(event_skimming, "SAMPLES", 30)
+    monkeypatch.setattr(event_sampling, "WHOLE_BYTES_MAX", 0)
+    monkeypatch.setattr(event_sampling, "ENDS_BYTES", 0)
+    monkeypatch.setattr(event_sampling, "SAMPLES", 30)
     newest = max(folder.glob("events/rank-*"), key=lambda path: path.stat().st_size)
     with newest.open("a") as file:
         file.write('{"t": 9e9, "kind": "che')
     sampled, whole, follower = LiveRun(), LiveRun(), Follower(folder)
-    sampled.observe_all(event_skimming.skim(follower))
+    sampled.observe_all(event_sampling.skim(follower))
     whole.observe_all(Follower(folder).stream())
     assert sampled.event_counts.total() < whole.event_counts.total() / 3
     assert (sampled.summary(), sampled.rank_states) == (whole.summary(), whole.rank_states)

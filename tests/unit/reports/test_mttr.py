@@ -5,7 +5,7 @@ from support.events import DETECT_GAP_S, NO_PIDS, PHASES_S, START_T, STEP_S, Kil
 
 from elaswave.control.detector import Timeouts
 from elaswave.reports.history import build_history
-from elaswave.reports.recoveries import changes, recoveries
+from elaswave.reports.mttr import changes, recoveries
 
 
 def only(run, **kwargs):

@@ -10,12 +10,12 @@ from support.pages import texts_of
 
 from elaswave.config import from_mapping
 from elaswave.faults.scenario import Scenario
+from elaswave.reports.chrome_trace import trace
 from elaswave.reports.history import RecordedFault, build_history, config_toml, faults_toml
 from elaswave.reports.markup import Markup, el, join, nice_ticks
-from elaswave.reports.pace import downsample
 from elaswave.reports.page import page
+from elaswave.reports.rate_meter import downsample
 from elaswave.reports.summary import build_report
-from elaswave.reports.trace import trace
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=0, step=15)]
 

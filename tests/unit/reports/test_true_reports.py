@@ -18,8 +18,8 @@ from elaswave.faults.scenario import KINDS
 from elaswave.reports.console import Console
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.live_server import status
+from elaswave.reports.mttr import HARMLESS_FAULTS
 from elaswave.reports.prometheus import metrics_text
-from elaswave.reports.recoveries import HARMLESS_FAULTS
 from elaswave.reports.runs import read_long_history
 from elaswave.reports.summary import build_report
 from elaswave.reports.top_screen import screen

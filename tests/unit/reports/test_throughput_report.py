@@ -14,14 +14,14 @@ from elaswave.faults import checker
 from elaswave.reports.console import PlainProgress
 from elaswave.reports.history import build_history
 from elaswave.reports.page import page
-from elaswave.reports.period_text import TERMINAL_ROWS_MAX, period_rows, period_table
 from elaswave.reports.runs import read_long_history
 from elaswave.reports.state import RunState
 from elaswave.reports.summary import build_report
-from elaswave.run import event_skimming
+from elaswave.reports.throughput_text import TERMINAL_ROWS_MAX, period_rows, period_table
+from elaswave.run import event_sampling
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Recorder
-from elaswave.run.shares import Share
+from elaswave.run.work_assignment import Share
 
 
 def two_stages(cut, counts):
@@ -187,10 +187,10 @@ def test_a_long_run_keeps_its_periods_and_top_its_present_plan(tmp_path, monkeyp
     history = read_long_history(folder, bytes_min=0)
     assert history.folded.count > 350
     assert rows_of(build_report(history)) == rows_of(report_of(job.events))
-    monkeypatch.setattr(event_skimming, "WHOLE_BYTES_MAX", 0)
-    monkeypatch.setattr(event_skimming, "ENDS_BYTES", 0)
+    monkeypatch.setattr(event_sampling, "WHOLE_BYTES_MAX", 0)
+    monkeypatch.setattr(event_sampling, "ENDS_BYTES", 0)
     run = RunState()
-    run.observe_all(event_skimming.skim(Follower(folder)))
+    run.observe_all(event_sampling.skim(Follower(folder)))
     assert [slot.micro_batches for slot in run.members] == [3, 4, 5, 4]
 
 

@@ -4,9 +4,9 @@ import textwrap
 from collections.abc import Sequence
 
 from elaswave.base.formatting import min_to_max, percent, text_table
-from elaswave.reports.pace import rate_number
-from elaswave.reports.periods import Period, Throughput
-from elaswave.run.shares import layers_text, micro_batches_text
+from elaswave.reports.rate_meter import rate_number
+from elaswave.reports.throughput import Period, Throughput
+from elaswave.run.work_assignment import layers_text, micro_batches_text
 
 TERMINAL_ROWS_MAX = 20
 CAUSE_WIDTH_MIN = 16  # with less room, causes stand below their rows

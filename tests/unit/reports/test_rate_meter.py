@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.reports.pace import Pace, Point
+from elaswave.reports.rate_meter import Pace, Point
 
 TOKENS = 128
 VIEWS = st.lists(st.tuples(st.integers(1, 12), st.sampled_from([0.01, 0.5, 3.0])), min_size=1, max_size=6)

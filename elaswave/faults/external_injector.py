@@ -8,8 +8,8 @@ from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.log import log
+from elaswave.faults.coordination import claim, ranks_hit, send_order
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
-from elaswave.faults.orders import claim, ranks_hit, send_order
 from elaswave.faults.scenario import Scenario
 from elaswave.launch.unedited.gates import close_gate
 from elaswave.reports.ranks import RankState

@@ -3,8 +3,8 @@
 from support.events import Kill, MadeUpRun
 
 from elaswave.reports.history import build_history
-from elaswave.reports.recoveries import recoveries
-from elaswave.reports.recovery_text import HEADER, recovery_line, recovery_table
+from elaswave.reports.mttr import recoveries
+from elaswave.reports.mttr_text import HEADER, recovery_line, recovery_table
 
 FOUND = recoveries(build_history(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=1, step=14)]).events))
 

@@ -4,7 +4,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 
 from elaswave.base.formatting import duration, milliseconds, numbered, percent, text_table
-from elaswave.reports.recoveries import MeasuredRecovery
+from elaswave.reports.mttr import MeasuredRecovery
 from elaswave.run.events import Phase, phase_title
 
 CAUSE_WIDTH = 50  # in the table; the page has the whole cause

@@ -24,7 +24,7 @@ from elaswave.reports.slowdowns import Slowdown
 from elaswave.reports.steps import Rate
 from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
 from elaswave.run.event_reading import as_integer
-from elaswave.run.shares import Share, moved_layers
+from elaswave.run.work_assignment import Share, moved_layers
 
 HEALTHY_STEPS_MIN = 4  # a shorter period gives the healthy rate only if no other can
 
