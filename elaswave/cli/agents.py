@@ -20,7 +20,7 @@ from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import started_ticks
 from elaswave.config import Config
 from elaswave.control.protocol.secret import variables_on_one_machine
-from elaswave.faults.external_injector import Nemesis
+from elaswave.faults.external_injector import ExternalInjector
 from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.scenario import load
 from elaswave.launch import bootstrap, mailbox
@@ -36,7 +36,7 @@ from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.event_reading import RawEvent, as_mapping
-from elaswave.run.event_sampling import skim
+from elaswave.run.event_sampling import sample_events
 from elaswave.run.events import Kind, Recorder
 from elaswave.state.checkpoint import folders
 
@@ -138,7 +138,7 @@ def _describe_stop(command: Command, folder: Path) -> str:
     It is what a worker has recorded or, if no worker has come that far, how to resume from the newest checkpoint.
     """
     newest_training = run_folder.of_newest_training(folder)
-    last_of_kind = {event.get("kind"): event for event in skim(Follower(newest_training))}
+    last_of_kind = {event.get("kind"): event for event in sample_events(Follower(newest_training))}
     if stopped := last_of_kind.get(Kind.STOPPED):
         return str(stopped["message"])
     if checkpoint := last_of_kind.get(Kind.CHECKPOINT):
@@ -313,7 +313,7 @@ class RunObserver:
         self._follower = Follower(folder)
         self._console = Console(self._follower, sys.stdout, config.training.steps) if config.run.progress else None
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
-        self._fault_injector = None if faults is None else Nemesis(load(faults), folder, self._recorder)
+        self._fault_injector = None if faults is None else ExternalInjector(load(faults), folder, self._recorder)
         self._run = RunState()  # sees only the events about injected faults, also those of `elaswave inject`
         self._unseen_events: deque[RawEvent] = deque()
         self._missed_faults: list[str] = []  # faults that were never injected

@@ -12,8 +12,8 @@ from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.cli.preflight import read_scenario
 from elaswave.config import ENDLESS, from_mapping
 from elaswave.errors import ConfigError
-from elaswave.faults.coordination import claim, send_order
-from elaswave.faults.external_injector import NEEDS_ELASTIC_JOB, Nemesis
+from elaswave.faults.coordination import claim, request_faults
+from elaswave.faults.external_injector import NEEDS_ELASTIC_JOB, ExternalInjector
 from elaswave.faults.fault import KINDS, Fault
 from elaswave.faults.hosts import find_router
 from elaswave.faults.kinds import Wrong
@@ -102,35 +102,40 @@ class Injection:
     def __init__(self, folder: Path, follower: Follower, run_state: RunState, scenario: Scenario) -> None:
         """Claim a name that is unique in the run, and send the workers the faults that they cause themselves.
 
-        The other faults are left to a `Nemesis`, which injects them, or times them, from outside during `run`.
+        The other faults are left to an `ExternalInjector`, which injects them, or times them, from outside during
+        `run`.
         """
         number = next(number for number in range(1, 10**6) if claim(folder, f"inject-{number}", 0))
         self._follower = follower
         self._name = f"inject-{number}"
         self._recorder = Recorder((JsonlSink(folder, node_id=f"nemesis-{number}"),), {"pid": os.getpid()})
-        self._nemesis = Nemesis(scenario, folder, self._recorder, name=f"{self._name}.", run=run_state)
-        self_inflicted = tuple(fault for fault in scenario.fault if fault.inside and not fault.timed)
+        self._external_injector = ExternalInjector(
+            scenario, folder, self._recorder, name=f"{self._name}.", run=run_state
+        )
+        self_inflicted = tuple(
+            fault for fault in scenario.fault if fault.is_self_injected and not fault.is_scheduled_externally
+        )
         self._order_name = f"{self._name}-own"
         # One event is expected for each victim: a fault has a number of random ones, or named ranks, or a single one.
         self._self_inflicted_left = sum(fault.random or len(fault.ranks) or 1 for fault in self_inflicted)
         if self_inflicted:
-            send_order(folder, self._order_name, Scenario(fault=self_inflicted))
+            request_faults(folder, self._order_name, Scenario(fault=self_inflicted))
 
     def run(self) -> int:
         """Follow the job until all faults have happened and return 0, or return 1 if the job ends before."""
         try:
-            while not (self._nemesis.done and self._self_inflicted_left <= 0):
+            while not (self._external_injector.done and self._self_inflicted_left <= 0):
                 events = self._follower.poll()
                 self._show(events)
-                self._nemesis.observe(events)
-                if not _count_live_agents(self._nemesis.run):
+                self._external_injector.observe(events)
+                if not _count_live_agents(self._external_injector.run):
                     print("elaswave: the job has ended before all faults could be injected", flush=True)
                     return 1
                 time.sleep(POLL_S)
             self._show(self._follower.poll())
             return 0
         finally:
-            self._nemesis.close()
+            self._external_injector.close()
             self._recorder.close()
 
     def _show(self, events: Iterable[RawEvent]) -> None:

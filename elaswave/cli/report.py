@@ -122,9 +122,9 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
     rows.extend(
         (
             "repaired",
-            f"step {healing.step + 1}, in {duration(healing.stall_s)}: {'; '.join(healing.found) or healing.cause}",
+            f"step {repair.step + 1}, in {duration(repair.stall_s)}: {'; '.join(repair.found) or repair.cause}",
         )
-        for healing in report.healings
+        for repair in report.repairs
     )
     hangs = [("hang", f"rank {death.rank}: {death.evidence}") for death in report.history.deaths if death.silent_s]
     waits = [(note.kind, note.text) for note in report.history.notes if note.kind == "wait"]

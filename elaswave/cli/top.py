@@ -15,7 +15,7 @@ from elaswave.reports.live_run import LiveRun
 from elaswave.reports.runs import is_over
 from elaswave.reports.top_screen import screen
 from elaswave.run.event_files import Follower
-from elaswave.run.event_sampling import skim
+from elaswave.run.event_sampling import sample_events
 from elaswave.run.run_folder import describe_trainings, find_run
 
 REFRESH_S = 0.25
@@ -42,7 +42,7 @@ def run(argv: Sequence[str]) -> int:
         name = folder.resolve().name
         return Group(screen(live_run, name, SYSTEM.wall(), height, out.width, over=is_over(live_run)), *more)
 
-    live_run.observe_all(skim(follower))
+    live_run.observe_all(sample_events(follower))
     if arguments.once or not sys.stdout.isatty():
         out.print(display(NON_TERMINAL_HEIGHT))
     else:

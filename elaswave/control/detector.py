@@ -36,7 +36,9 @@ class Timeouts:
     on_hang: str = "auto"
     loss_coalesce_s: float = 0.002  # losses this close together share one view
     join_coalesce_s: float = 0.03  # joins this close together share one view
-    siblings_s: float = 30.0  # how long the ready workers of a new node wait for those that are still starting there
+    node_ready_wait_s: float = (
+        30.0  # how long the ready workers of a new node wait for those that are still starting there
+    )
     # least time between two decisions of the primary, for each worker: several times what a decision takes
     decision_gap_s: float = 5e-5
     # how long the first seed waits for an existing primary to contact it before it becomes the primary
@@ -93,7 +95,7 @@ class Timeouts:
         return self.failover_s + 2 * self.takeover_s
 
     @property
-    def claim_s(self) -> float:
+    def claim_interval_s(self) -> float:
         """How often the primary announces itself at the seeds (`--rdzv-endpoint`) that are no nodes of its job."""
         return self.grace_s / 4
 
@@ -121,7 +123,7 @@ class Evidence(StrEnum):
     HUNG = "it hangs: it is alive but makes no progress, and others wait for it"
 
 
-def examine_worker(
+def detect_worker_failure(
     timeouts: Timeouts,
     *,
     stopped: bool = False,  # its process is in state T
@@ -130,8 +132,8 @@ def examine_worker(
     silence_s: float = 0.0,  # since its last message
     age_s: float = 0.0,  # since it connected to its node
     awaited: bool = False,  # other workers are blocked by it
-    still_s: float = 0.0,  # since it last made progress, or waited for others itself
-    patience_s: float = 0.0,  # how long it may make no progress; 0: no limit
+    no_progress_s: float = 0.0,  # since it last made progress, or waited for others itself
+    hang_timeout_s: float = 0.0,  # how long it may make no progress; 0: no limit
     others_overdue: int = 0,  # how many other workers of the node have made no progress for too long, too
 ) -> Evidence | None:
     """Return why a worker whose process still exists counts as dead, or None while it counts as alive."""
@@ -145,10 +147,10 @@ def examine_worker(
     if not joined:
         return Evidence.NEVER_JOINED if age_s >= timeouts.start_timeout_s else None
     # if n workers of a node stall at once, the cause is likely something shared, such as storage, which may recover
-    return Evidence.HUNG if awaited and 0 < patience_s * (1 + others_overdue) <= still_s else None
+    return Evidence.HUNG if awaited and 0 < hang_timeout_s * (1 + others_overdue) <= no_progress_s else None
 
 
-class Standing(StrEnum):
+class NodeLiveness(StrEnum):
     """What the primary knows about whether a node is alive."""
 
     LIVE = "live"
@@ -157,17 +159,17 @@ class Standing(StrEnum):
     GONE = "gone"  # its process is known to be dead, and so are its workers
 
 
-def examine_node(
+def node_liveness(
     timeouts: Timeouts,
     *,
     gone: bool = False,  # it has signed off, or another node on its host has seen its process end
     disconnected_s: float | None = None,  # since its connection broke; None while connected
-    patience_s: float = 0.0,  # how long it may take to reconnect
+    reconnect_timeout_s: float = 0.0,  # how long it may take to reconnect
     silence_s: float = 0.0,  # since its last message
-) -> Standing:
+) -> NodeLiveness:
     """Return whether a node is live, may still reconnect, is unreachable, or is known to be dead."""
     if gone:
-        return Standing.GONE
+        return NodeLiveness.GONE
     if disconnected_s is not None:
-        return Standing.PENDING if disconnected_s < patience_s else Standing.UNKNOWN
-    return Standing.LIVE if silence_s < timeouts.suspicion_s else Standing.UNKNOWN
+        return NodeLiveness.PENDING if disconnected_s < reconnect_timeout_s else NodeLiveness.UNKNOWN
+    return NodeLiveness.LIVE if silence_s < timeouts.suspicion_s else NodeLiveness.UNKNOWN

@@ -49,16 +49,16 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
     return Harm(do=do, fields=fields)
 
 
-def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
+def _regions(engine: "LayersEngine", fault: Flip) -> list[Region]:
     """Return the parts of this worker's memory that the fault may flip a bit in: its shard, snapshots or weights."""
     match fault.target:
         case Target.SHARD:
-            return _shards(job)
+            return _shards(engine)
         case Target.COPY:
-            return [region for region in _copies(job) if fault.shard in (None, region.shard)]
+            return [region for region in _snapshots(engine) if fault.shard in (None, region.shard)]
         case Target.WEIGHTS:
             # A unit is a layer's parameters. Its parts on the device are used if there are any, or else the host's.
-            weights = job.stage.weights
+            weights = engine.stage.weights
             return [
                 Region(f"weights of unit {unit}", None, version, {"weights": part})
                 for unit, version in weights.versions.items()
@@ -67,22 +67,22 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
             ]
 
 
-def _shards(job: "LayersEngine") -> list[Region]:
+def _shards(engine: "LayersEngine") -> list[Region]:
     """Return the newest version of the worker's own optimizer shard as a region; none before it has one."""
     from elaswave.state.zero.optimizer import DeviceOptimizer
 
-    for held in job.state.kept_shards():
-        if held.optimizer.versions:
-            optimizer = held.optimizer
-            newest = max(held.optimizer.versions)
+    for kept_shard in engine.state.kept_shards():
+        if kept_shard.optimizer.versions:
+            optimizer = kept_shard.optimizer
+            newest = max(kept_shard.optimizer.versions)
             state = optimizer.state(newest)  # waits until the host's copy is complete
             if isinstance(optimizer, DeviceOptimizer):
                 state = optimizer.on_device(newest)
-            return [Region(f"shard {held.index}", held.index, newest, state.tensors)]
+            return [Region(f"shard {kept_shard.index}", kept_shard.index, newest, state.tensors)]
     return []
 
 
-def _copies(job: "LayersEngine") -> list[Region]:
+def _snapshots(engine: "LayersEngine") -> list[Region]:
     """Return this worker's snapshots of other shards as regions, from the newest layout that has any.
 
     A snapshot that is being received is waited for, so that a flip has one outcome.
@@ -90,12 +90,12 @@ def _copies(job: "LayersEngine") -> list[Region]:
     Copies of a new layout are not waited for: others send them when they have their own shards, which may be after a
     reduction that waits for this worker.
     """
-    for held in job.state.kept_shards():
-        if not job.migration.is_pending:
-            held.pool.finish()
+    for kept_shard in engine.state.kept_shards():
+        if not engine.migration.is_pending:
+            kept_shard.pool.finish()
         regions = [
             Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)
-            for shard, copy in held.pool.copies.items()
+            for shard, copy in kept_shard.pool.copies.items()
             if (newest := max(copy.versions, default=None)) is not None
         ]
         if regions:

@@ -9,13 +9,13 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
-from elaswave.faults.resource_leaks import left_over
+from elaswave.faults.resource_leaks import find_leaks
 from elaswave.faults.run_record import Event, RunRecord, read_record
 from elaswave.run.events import Kind, StepPart
 
-PATIENCE_S = 10.0  # tolerance on top of every deadline, as a busy machine may notice late that it has passed
+TOLERANCE_S = 10.0  # tolerance on top of every deadline, as a busy machine may notice late that it has passed
 
-WRITTEN_S = 1.0  # all processes of a live run have written their events that are older than this
+WRITE_DELAY_S = 1.0  # all processes of a live run have written their events that are older than this
 
 PARTS = frozenset(StepPart)
 ENTERED = (Kind.JOINED, Kind.RECOVERY, Kind.STEP_COMMITTED)  # events of a worker that have the number of its view
@@ -44,10 +44,10 @@ def check(
     """Check a run, also against the `digests` of an unharmed one; if it is `over`, also for what it has left behind."""
     now_t = SYSTEM.wall()
     record = read_record(Path(folder))
-    return tuple(_judge(record if over else record.until(now_t - WRITTEN_S), reference, over))
+    return tuple(_verdicts(record if over else record.until(now_t - WRITE_DELAY_S), reference, over))
 
 
-def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
+def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
     """Yield the verdict of each rule on a run; that about leftover processes only if the run is `over`.
 
     `reference` has the digest of each step of a run without faults.
@@ -56,20 +56,20 @@ def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -
     workers = _count(record.workers, "worker")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
     results = {
-        Rule.LEDGER: (steps, _ledger(record)),
+        Rule.LEDGER: (steps, _accounting_violations(record)),
         Rule.DIGESTS: (
             steps + (" and a reference" if steps and reference is not None else ""),
-            _digests(record, reference),
+            _digest_violations(record, reference),
         ),
-        Rule.SURVIVORS: (workers, _survivors(record)),
-        Rule.VIEWS: (_count(record.views, "membership"), _views(record)),
+        Rule.SURVIVORS: (workers, _survivor_violations(record)),
+        Rule.VIEWS: (_count(record.views, "membership"), _view_violations(record)),
         Rule.PRIMARIES: (primaries, _primary_violations(record)),
         Rule.DEADLINES: (workers, _deadline_violations(record)),
     }
     if over:
-        results[Rule.LEFTOVERS] = (_count(record.processes, "process", "processes"), left_over(record))
-    for rule, (looked_at, broken) in results.items():
-        yield RuleVerdict(rule=rule, looked_at=looked_at, violations=tuple(broken))
+        results[Rule.LEFTOVERS] = (_count(record.processes, "process", "processes"), find_leaks(record))
+    for rule, (looked_at, rule_violations) in results.items():
+        yield RuleVerdict(rule=rule, looked_at=looked_at, violations=tuple(rule_violations))
 
 
 def _count(items: Sized, noun: str, plural: str = "") -> str:
@@ -86,7 +86,7 @@ def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
     return [f"{verdict.rule}: {text}" for verdict in verdicts for text in verdict.violations]
 
 
-def _ledger(record: RunRecord) -> Iterator[str]:
+def _accounting_violations(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that every micro-batch of every step counts once, and no commit is lost."""
     commits = record.commits
     yield from _missing_steps(record, sorted({event["step"] for event in commits}))
@@ -100,9 +100,11 @@ def _ledger(record: RunRecord) -> Iterator[str]:
     layers = max((part[2] for event in record.all(Kind.BALLOT) for part in event["gradients"]), default=0)
     size = record.settings.training.train_batch_size // record.settings.training.micro_batch_size
     for step, epoch in sorted({(event["step"], event["voted"]) for event in commits}):
-        cast = list(ballots.get((step, epoch), {}).values())
-        wanted = next((ballot["of"] for ballot in cast if "of" in ballot), size)  # the step's micro-batches
-        yield from (f"step {step}, voted in epoch {epoch}: {text}" for text in _miscounted(cast, wanted, layers))
+        step_ballots = list(ballots.get((step, epoch), {}).values())
+        expected = next((ballot["of"] for ballot in step_ballots if "of" in ballot), size)  # the step's micro-batches
+        yield from (
+            f"step {step}, voted in epoch {epoch}: {text}" for text in _miscounted(step_ballots, expected, layers)
+        )
     yield from _lost_commits(record)
 
 
@@ -135,10 +137,10 @@ def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: in
         for layer in range(start, stop)
     )
     for micro_batch in sorted({*range(num_micro_batches), *losses, *(counted for counted, _ in gradients)}):
-        wanted = int(micro_batch < num_micro_batches)
-        if losses[micro_batch] != wanted:
+        expected = int(micro_batch < num_micro_batches)
+        if losses[micro_batch] != expected:
             yield f"the loss of micro-batch {micro_batch} counts {losses[micro_batch]} times"
-        wrong = {layer: times for layer in range(num_layers) if (times := gradients[micro_batch, layer]) != wanted}
+        wrong = {layer: times for layer in range(num_layers) if (times := gradients[micro_batch, layer]) != expected}
         if wrong:
             yield f"gradients of micro-batch {micro_batch} count (layer: times) {wrong}"
 
@@ -163,7 +165,7 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
                     yield f"worker {worker_id} commits step {event['step']} after step {last_step}"
                 last_step = event["step"]
                 adopted_step = None
-            elif event["kind"] == Kind.RECOVERY and not _is_starting_again(record, event):
+            elif event["kind"] == Kind.RECOVERY and not _is_restart_from_checkpoint(record, event):
                 if last_step is not None and event["step"] == last_step + 1:
                     adopted_step = event["step"]
                 last_step = event["step"]
@@ -174,16 +176,16 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
                     yield f"{problem} on worker {worker_id}"
 
 
-def _is_starting_again(record: RunRecord, recovery: Event) -> bool:
+def _is_restart_from_checkpoint(record: RunRecord, recovery: Event) -> bool:
     """Return whether a recovery is the first view of a worker that resumes or goes back to a checkpoint.
 
     In that view, the worker has not read the checkpoint yet.
     """
-    goes_back = any(back["epoch"] < recovery["epoch"] for back in record.all(Kind.WENT_BACK))
-    return recovery["step"] == 0 and (goes_back or bool(record.settings.checkpoint.resume))
+    follows_rollback = any(rollback["epoch"] < recovery["epoch"] for rollback in record.all(Kind.WENT_BACK))
+    return recovery["step"] == 0 and (follows_rollback or bool(record.settings.checkpoint.resume))
 
 
-def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
+def _digest_violations(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
     """Yield a message for each step in which workers differ in digest or loss, or differ from the reference.
 
     With exact numerics, every execution of a step has the same bits on every worker. Without a reference, steps that a
@@ -197,16 +199,16 @@ def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator
     for event in record.trusted_commits:
         key = event["step"], 0 if exact else event["voted"]  # fast numerics may differ between views
         workers_by_bits.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
-    for (step, _), kinds in sorted(workers_by_bits.items()):
-        if len(kinds) > 1:
-            yield f"step {step}: workers {', '.join(kinds.values())} have different digests"
-        for (digest, _), worker_id in kinds.items():
-            wanted = digest if reference is None else reference.get(step, "no such step")
-            if (digest or exact) and wanted != digest:
-                yield f"step {step}: worker {worker_id} has {digest}, the reference {wanted}"
+    for (step, _), worker_by_result in sorted(workers_by_bits.items()):
+        if len(worker_by_result) > 1:
+            yield f"step {step}: workers {', '.join(worker_by_result.values())} have different digests"
+        for (digest, _), worker_id in worker_by_result.items():
+            expected = digest if reference is None else reference.get(step, "no such step")
+            if (digest or exact) and expected != digest:
+                yield f"step {step}: worker {worker_id} has {digest}, the reference {expected}"
 
 
-def _survivors(record: RunRecord) -> Iterator[str]:
+def _survivor_violations(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that a worker keeps its rank, process and memory in all its views."""
     ranks: dict[str, tuple[int, int]] = {}  # by worker id, its first rank and pid
     for epoch, published in record.views.items():
@@ -215,18 +217,18 @@ def _survivors(record: RunRecord) -> Iterator[str]:
                 before = "rank {} in process {}".format(*ranks[worker_id])
                 yield f"worker {worker_id} had {before}, in epoch {epoch} it has rank {rank} in process {pid}"
     for worker_id, events in record.workers.items():
-        begun = [event for event in events if event["kind"] == Kind.JOINED]
-        if len(begun) > 1:
-            yield f"worker {worker_id} has joined {len(begun)} times"
+        join_events = [event for event in events if event["kind"] == Kind.JOINED]
+        if len(join_events) > 1:
+            yield f"worker {worker_id} has joined {len(join_events)} times"
         pids = {event["pid"] for event in events if "pid" in event}
-        if len(pids) > 1 or ranks.get(worker_id, (0, begun[0]["pid"]))[1] not in pids:
+        if len(pids) > 1 or ranks.get(worker_id, (0, join_events[0]["pid"]))[1] not in pids:
             yield f"worker {worker_id} has been in processes {sorted(pids)}"
         for event in events:
-            if event["kind"] == Kind.RECOVERY and event["memory"] != begun[0]["memory"]:
+            if event["kind"] == Kind.RECOVERY and event["memory"] != join_events[0]["memory"]:
                 yield f"worker {worker_id} has lost its memory before epoch {event['epoch']}"
 
 
-def _views(record: RunRecord) -> Iterator[str]:
+def _view_violations(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that workers continue together only in views that follow from one another."""
     follows = {epoch: published[0]["follows"] for epoch, published in record.views.items()}
     members = {epoch: _worker_ids(published[0]) for epoch, published in record.views.items()}
@@ -245,23 +247,23 @@ def _views(record: RunRecord) -> Iterator[str]:
         for epoch in dict.fromkeys(entered):
             if worker_id not in members.get(epoch, ()):
                 yield f"worker {worker_id} is in epoch {epoch}, in which no view has it"
-    yield from _branches(sorted({event["epoch"] for event in record.all(Kind.STEP_COMMITTED)}), follows)
+    yield from _split_brain_violations(sorted({event["epoch"] for event in record.all(Kind.STEP_COMMITTED)}), follows)
 
 
 def _worker_ids(view: Event) -> set[str]:
     return {worker_id for _, worker_id, _ in view["members"]}
 
 
-def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]:
+def _split_brain_violations(epochs_with_commits: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]:
     """Yield a message wherever the job has split: a view with commits doesn't descend from the previous such view.
 
-    `lived` has the numbers of the views with commits, and `follows` maps each view to its predecessor.
+    `epochs_with_commits` has the numbers of the views with commits, and `follows` maps each view to its predecessor.
     """
-    for earlier, later in pairwise(epoch for epoch in lived if epoch in follows):
-        at = later
-        while at > earlier:
-            at = min(follows.get(at, 0), at - 1)  # always goes down, even if the record has a cycle
-        if at != earlier:
+    for earlier, later in pairwise(epoch for epoch in epochs_with_commits if epoch in follows):
+        ancestor = later
+        while ancestor > earlier:
+            ancestor = min(follows.get(ancestor, 0), ancestor - 1)  # always goes down, even if the record has a cycle
+        if ancestor != earlier:
             yield f"steps were committed in views {earlier} and {later}, though {later} does not follow from {earlier}"
 
 
@@ -289,25 +291,29 @@ def _deadline_violations(record: RunRecord) -> Iterator[str]:
         computing = event["kind"] in (Kind.BALLOT, Kind.STEP_COMMITTED) or str(event.get("name")) in PARTS
         return operation_s if computing else recovery_s
 
-    frozen = {event["target_pid"] for event in record.all(Kind.FAULT) if event["what"] in ("stop", "hold")}
+    stopped_pids = {event["target_pid"] for event in record.all(Kind.FAULT) if event["what"] in ("stop", "hold")}
     end = max((event["t"] for events in record.files.values() for event in events), default=0.0)
     last = next(reversed(list(record.views.values())), None)
     remaining = _worker_ids(last[0]) if last else set()
     for worker_id, events in record.workers.items():
-        since = next(number for number, event in enumerate(events) if event["kind"] == Kind.JOINED)
-        heard = events[since:]
-        if heard[0]["pid"] in frozen:
+        join_index = next(number for number, event in enumerate(events) if event["kind"] == Kind.JOINED)
+        member_events = events[join_index:]
+        if member_events[0]["pid"] in stopped_pids:
             continue
-        for before, after in pairwise(heard):
+        for before, after in pairwise(member_events):
             waited_s = after["t"] - before["t"]
-            if waited_s > (allowed_s := limit_s(after)) + PATIENCE_S:
+            if waited_s > (allowed_s := limit_s(after)) + TOLERANCE_S:
                 name = after.get("name", after["kind"])
                 yield f"worker {worker_id} was silent for {waited_s:.1f} s before {name}, {allowed_s:g} s are allowed"
-        ended = heard[-1]["kind"] in (Kind.LEFT, Kind.ERROR)
-        if worker_id in remaining and not ended and end - heard[-1]["t"] > limit_s(heard[-1]) + PATIENCE_S:
-            yield f"worker {worker_id} was not heard of in the last {end - heard[-1]['t']:.1f} s of the run"
+        ended = member_events[-1]["kind"] in (Kind.LEFT, Kind.ERROR)
+        if (
+            worker_id in remaining
+            and not ended
+            and end - member_events[-1]["t"] > limit_s(member_events[-1]) + TOLERANCE_S
+        ):
+            yield f"worker {worker_id} was not heard of in the last {end - member_events[-1]['t']:.1f} s of the run"
         yield from (
             f"worker {worker_id} gave up: {event['message']}"
-            for event in heard
+            for event in member_events
             if event["kind"] == Kind.ERROR and "DeadlineExceeded" in event["message"]
         )

@@ -66,15 +66,15 @@ def is_released(run_folder: Path, name: str) -> bool:
     return (run_folder / FOLDER / f"{name}-go").exists()
 
 
-def send_order(run_folder: Path, name: str, scenario: Scenario) -> None:
+def request_faults(run_folder: Path, name: str, scenario: Scenario) -> None:
     """Have the workers of a running job inject a scenario into themselves; its name must be unique in the run."""
     folder = _path_of(run_folder, "orders")
     folder.mkdir(exist_ok=True)
     write_file(folder / f"{name}.toml", scenario_toml(scenario.fault))
 
 
-class Orders:
-    """A worker's reader of the scenarios that `send_order` puts into the run folder."""
+class FaultRequests:
+    """A worker's reader of the scenarios that `request_faults` puts into the run folder."""
 
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
         self._folder = run_folder / FOLDER / "orders"
@@ -82,7 +82,7 @@ class Orders:
         self._seen_files: set[str] = set()
         self._next_poll_s = 0.0
 
-    def new(self) -> list[tuple[str, Fault]]:
+    def poll(self) -> list[tuple[str, Fault]]:
         """Return the faults that were ordered since the last call, with their names.
 
         The folder is read at most every `POLL_S`.
@@ -95,13 +95,13 @@ class Orders:
             names = {name for name in os.listdir(self._folder) if name.endswith(".toml")}
         except OSError:
             return []
-        fresh = sorted(names - self._seen_files)
+        new_files = sorted(names - self._seen_files)
         self._seen_files = names
         named_faults = []
-        for name in fresh:
+        for name in new_files:
             with contextlib.suppress(
                 ConfigError
-            ):  # written by somebody else: `send_order` writes only what has been checked
+            ):  # written by somebody else: `request_faults` writes only what has been checked
                 faults = load(self._folder / name).fault
                 named_faults += [
                     (f"{name.removesuffix('.toml')}.{number}", fault) for number, fault in enumerate(faults)

@@ -8,7 +8,7 @@ from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.log import log
-from elaswave.faults.coordination import claim, ranks_hit, send_order
+from elaswave.faults.coordination import claim, ranks_hit, request_faults
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
 from elaswave.faults.scenario import Scenario
 from elaswave.launch.unedited.gates import close_gate
@@ -44,31 +44,31 @@ def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tup
 
 def describe_miss(fault: Fault, number: int, hit_ranks: Collection[int]) -> str | None:
     """Return a sentence that says that a fault has not come, or not to all the workers that it names; else None."""
-    names_workers = fault.random is None and fault.hits is Victim.WORKER
-    spared = [rank for rank in fault.ranks if rank not in hit_ranks] if names_workers else []
-    if hit_ranks and not spared:
+    names_workers = fault.random is None and fault.victim_kind is Victim.WORKER
+    missed_ranks = [rank for rank in fault.ranks if rank not in hit_ranks] if names_workers else []
+    if hit_ranks and not missed_ranks:
         return None
-    whom = f" to rank {', '.join(map(str, spared))}" if spared else ""
+    whom = f" to rank {', '.join(map(str, missed_ranks))}" if missed_ranks else ""
     phase = fault.phase or fault.default_phase
     moment = f"phase {phase} of step {fault.step}" if phase else f"step {fault.step}"
-    if fault.timed:
+    if fault.is_scheduled_externally:
         moment = f"its time, from step {fault.step} on"
     return f"fault.{number} ({fault.what}) never came{whom}: no such victim reached {moment}"
 
 
 @dataclass(slots=True)
-class Timing:
+class ScheduledFault:
     """A fault and when it is due: at a step, after an event, or repeatedly at random."""
 
     name: str  # unique in the run
     fault: Fault
     random: Random
     times_injected: int = 0  # how often it has happened
-    seen: int | None = None  # number of events of the kind that it waits for, at the first check
+    num_events_before: int | None = None  # number of events of the kind that it waits for, at the first check
     at_s: float | None = None  # when it is due next; None: not known yet
     at_step: float | None = None  # the same as a step
 
-    def due(self, run: RunState, now: float) -> bool:
+    def is_due(self, run: RunState, now: float) -> bool:
         """Return whether the fault is due at `now`. This also fixes its time, once its step or event has come."""
         fault = self.fault
         # A restarted script has not trained yet, and will go back to a checkpoint.
@@ -76,14 +76,14 @@ class Timing:
             return False
         if run.step < fault.step - 1:  # `run.step` is the last committed one
             return False
-        if fault.repeated:
+        if fault.is_repeated:
             if self.at_s is None or self.at_step is None:
                 self._draw_next_time(run, now)
             return now >= (self.at_s or 0.0) and run.step >= (self.at_step or 0.0)
         if fault.after is not None:
-            happened = run.event_counts[str(fault.after)]
-            self.seen = happened if self.seen is None else self.seen
-            ready = happened >= self.seen + fault.nth
+            num_events = run.event_counts[str(fault.after)]
+            self.num_events_before = num_events if self.num_events_before is None else self.num_events_before
+            ready = num_events >= self.num_events_before + fault.nth
         else:
             ready = fault.spare_by is None or run.num_spares > 0 or run.step >= fault.spare_by - 1
         if self.at_s is None and ready:
@@ -92,22 +92,22 @@ class Timing:
 
     def _draw_next_time(self, run: RunState, now: float) -> None:
         """Choose the next time: intervals of a Poisson process are exponentially distributed."""
-        gap = self.random.expovariate(1.0)
-        self.at_s = (self.at_s or now) + gap * (self.fault.every_s or 0.0)
-        self.at_step = (self.at_step or run.step) + gap * (self.fault.every_steps or 0.0)
+        interval = self.random.expovariate(1.0)
+        self.at_s = (self.at_s or now) + interval * (self.fault.every_s or 0.0)
+        self.at_step = (self.at_step or run.step) + interval * (self.fault.every_steps or 0.0)
 
     def count_injection(self, run: RunState, now: float) -> bool:
         """Record that the fault has happened, and return whether that was the last time."""
         self.times_injected += 1
-        if not self.fault.repeated:
+        if not self.fault.is_repeated:
             return True
         self._draw_next_time(run, now)
-        return self.over(run)
+        return self.is_exhausted(run)
 
-    def over(self, run: RunState) -> bool:
+    def is_exhausted(self, run: RunState) -> bool:
         """Return whether a repeated fault has reached its last step, or its number of repetitions."""
-        late = self.fault.until is not None and run.step >= self.fault.until
-        return self.fault.repeated and (late or self.times_injected == self.fault.times)
+        is_past_last_step = self.fault.until is not None and run.step >= self.fault.until
+        return self.fault.is_repeated and (is_past_last_step or self.times_injected == self.fault.times)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -119,7 +119,7 @@ class _ActiveFault:
 
 
 @dataclass(slots=True)
-class Nemesis:
+class ExternalInjector:
     """Injects the faults of a scenario that come from outside, and hands those to workers that wait for an event."""
 
     scenario: Scenario
@@ -128,7 +128,7 @@ class Nemesis:
     name: str = ""  # distinguishes this scenario from others of the same run
     clock: Clock = SYSTEM
     run: RunState = field(default_factory=RunState)  # its state so far
-    _timings: list[Timing] = field(default_factory=list)
+    _schedule: list[ScheduledFault] = field(default_factory=list)
     _active: list[_ActiveFault] = field(default_factory=list)
     _gates: dict[str, Path] = field(default_factory=dict)  # by fault, in case the script keeps its processes
     _is_for_unedited_script: bool = False
@@ -140,13 +140,15 @@ class Nemesis:
         """
         for number, fault in enumerate(self.scenario.fault):
             name = f"{self.name}{number}"
-            if fault.timed or not fault.inside:
-                self._add_timing(name, fault)
-            if (outside := fault.for_unedited_script()) is not None and outside.awaited_in_step is not None:
-                self._gates[name] = close_gate(self.run_folder, outside.awaited_in_step, name)
+            if fault.is_scheduled_externally or not fault.is_self_injected:
+                self._add_to_schedule(name, fault)
+            if (
+                external_fault := fault.for_unedited_script()
+            ) is not None and external_fault.awaited_in_step is not None:
+                self._gates[name] = close_gate(self.run_folder, external_fault.awaited_in_step, name)
 
-    def _add_timing(self, name: str, fault: Fault) -> None:
-        self._timings.append(Timing(name, fault, Random(f"{fault.seed} {name} when")))
+    def _add_to_schedule(self, name: str, fault: Fault) -> None:
+        self._schedule.append(ScheduledFault(name, fault, Random(f"{fault.seed} {name} when")))
 
     def _adapt_to_unedited_script(self) -> None:
         """Schedule the faults from outside, as the workers of an unedited script inject nothing into themselves.
@@ -154,12 +156,12 @@ class Nemesis:
         A fault that can't come from outside gets a warning.
         """
         self._is_for_unedited_script = True
-        self._timings = [timing for timing in self._timings if not timing.fault.inside]
+        self._schedule = [scheduled for scheduled in self._schedule if not scheduled.fault.is_self_injected]
         for number, fault in enumerate(self.scenario.fault):
-            if (outside := fault.for_unedited_script()) is None:
+            if (external_fault := fault.for_unedited_script()) is None:
                 log.warning(f"fault.{number} ({fault.what}) will not come: it {NEEDS_ELASTIC_JOB}")
-            elif fault.inside:
-                self._add_timing(f"{self.name}{number}", outside)
+            elif fault.is_self_injected:
+                self._add_to_schedule(f"{self.name}{number}", external_fault)
 
     def _open_gate(self, name: str) -> None:
         """Remove the gate file that holds an unedited script's workers in a step until this fault has come."""
@@ -169,7 +171,7 @@ class Nemesis:
 
     @property
     def done(self) -> bool:
-        return not self._timings and not self._active
+        return not self._schedule and not self._active
 
     def observe(self, events: Iterable[RawEvent]) -> None:
         """Read new events of the run, and do what is due; call it a few times per second, with or without events."""
@@ -179,10 +181,10 @@ class Nemesis:
             self._undo_later(event, now)
         if self.run.script is not None and not self._is_for_unedited_script:
             self._adapt_to_unedited_script()
-        for timing in list(self._timings):
-            if timing.over(self.run) or (timing.due(self.run, now) and self._inject(timing, now)):
-                self._timings.remove(timing)
-                self._open_gate(timing.name)
+        for scheduled in list(self._schedule):
+            if scheduled.is_exhausted(self.run) or (scheduled.is_due(self.run, now) and self._inject(scheduled, now)):
+                self._schedule.remove(scheduled)
+                self._open_gate(scheduled.name)
         for active in [active for active in self._active if now >= active.at_s]:
             self._undo(active)
 
@@ -196,7 +198,7 @@ class Nemesis:
 
     def close(self) -> None:
         """Drop the faults that are still to come, open all gates, and undo the faults that still last."""
-        self._timings.clear()
+        self._schedule.clear()
         for name in list(self._gates):
             self._open_gate(name)
         for active in list(self._active):
@@ -228,15 +230,15 @@ class Nemesis:
             hit_pids = {event.get("target_rank"): event["target_pid"]}
             self._active.append(_ActiveFault(at_s=now + fault.lasts_s, undo=undo, fault=fault, hit_pids=hit_pids))
 
-    def _inject(self, timing: Timing, now: float) -> bool:
+    def _inject(self, scheduled: ScheduledFault, now: float) -> bool:
         """Inject a fault, if its victims are there; returns whether that was the last time."""
-        fault = timing.fault
-        name = f"{timing.name}.{timing.times_injected}" if fault.repeated else timing.name
+        fault = scheduled.fault
+        name = f"{scheduled.name}.{scheduled.times_injected}" if fault.is_repeated else scheduled.name
         ranks = self._victims(fault, name)
         if ranks is None:
             return False
-        if fault.inside:
-            self._hand_over(fault, name, ranks)
+        if fault.is_self_injected:
+            self._request_self_injection(fault, name, ranks)
         else:
             for claiming_rank, hit_ranks, victims in self._targets(fault, ranks):
                 if claim(self.run_folder, name, claiming_rank):
@@ -247,7 +249,7 @@ class Nemesis:
                     if fault.lasts_s is not None:
                         at_s = now + fault.lasts_s
                         self._active.append(_ActiveFault(at_s=at_s, undo=undo, fault=fault, hit_pids=pids))
-        return timing.count_injection(self.run, now)
+        return scheduled.count_injection(self.run, now)
 
     def _victims(self, fault: Fault, name: str) -> tuple[int, ...] | None:
         """Return the ranks of a fault's victims, or None as long as they are not all there."""
@@ -258,15 +260,15 @@ class Nemesis:
                 tuple(self._ranks_on(self.run.primary_node_id)) if self.run.primary_node_id in self.run.agents else None
             )
         ranks = choose_victims(fault, self.run.members, name)
-        wanted = len(fault.ranks) if fault.random is None else fault.random
-        return ranks if ranks and len(ranks) >= wanted else None
+        num_victims = len(fault.ranks) if fault.random is None else fault.random
+        return ranks if ranks and len(ranks) >= num_victims else None
 
-    def _hand_over(self, fault: Fault, name: str, ranks: tuple[int, ...]) -> None:
+    def _request_self_injection(self, fault: Fault, name: str, ranks: tuple[int, ...]) -> None:
         """Order the victims to inject a fault into themselves, as soon as they read the order."""
-        here_and_now = {"ranks": ranks, "step": self.run.step + 1, "nth": 1 if fault.after else fault.nth}
+        due_now = {"ranks": ranks, "step": self.run.step + 1, "nth": 1 if fault.after else fault.nth}
         cleared = ("stage", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
-        order = fault.model_copy(update=here_and_now | dict.fromkeys(cleared) | {"delay_s": 0.0})
-        send_order(self.run_folder, name, Scenario(fault=(order,)))
+        request = fault.model_copy(update=due_now | dict.fromkeys(cleared) | {"delay_s": 0.0})
+        request_faults(self.run_folder, name, Scenario(fault=(request,)))
 
     def _targets(
         self, fault: Fault, ranks: tuple[int, ...]
@@ -276,16 +278,20 @@ class Nemesis:
         A target comes as the rank under which it is claimed, so that it is hit only once; all ranks that are hit; and
         its processes.
         """
-        slots = self.run.rank_states
+        rank_states = self.run.rank_states
         if not fault.has_victims:
             yield -1, [None], []  # the whole job
-        elif fault.hits is Victim.WORKER:
-            yield from ((rank, [rank], [Process(slots[rank].pid or 0, slots[rank].started_ticks)]) for rank in ranks)
+        elif fault.victim_kind is Victim.WORKER:
+            yield from (
+                (rank, [rank], [Process(rank_states[rank].pid or 0, rank_states[rank].started_ticks)]) for rank in ranks
+            )
         else:
-            hits = {slots[rank].node_id: rank for rank in reversed(ranks)}  # the lowest victim of each node
-            if fault.hits is Victim.COORDINATOR:
-                hits = {self.run.primary_node_id: min(ranks, default=-1)}
-            for node_id, rank in hits.items():
+            rank_by_node = {
+                rank_states[rank].node_id: rank for rank in reversed(ranks)
+            }  # the lowest victim of each node
+            if fault.victim_kind is Victim.COORDINATOR:
+                rank_by_node = {self.run.primary_node_id: min(ranks, default=-1)}
+            for node_id, rank in rank_by_node.items():
                 if agent := self.run.agents.get(node_id):
                     yield rank, self._ranks_on(node_id), [Process(agent.pid, agent.started_ticks)]
 

@@ -178,7 +178,7 @@ class Fault(Section):
         return None
 
     @property
-    def hits(self) -> Victim:
+    def victim_kind(self) -> Victim:
         """The kind of process that the fault hits when it is injected from outside."""
         return self.victim
 
@@ -195,19 +195,21 @@ class Fault(Section):
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
         """Yield the keys of this fault that a job of this size can't satisfy, each with the remedy for the user."""
-        yield from beyond("ranks", max(self.ranks, default=0) if not self.newcomer else None, job.workers, "workers")
-        yield from beyond("holder", self.holder, job.workers, "workers")
+        yield from index_refusals(
+            "ranks", max(self.ranks, default=0) if not self.newcomer else None, job.workers, "workers"
+        )
+        yield from index_refusals("holder", self.holder, job.workers, "workers")
         if self.random is not None and self.random > job.workers:
-            yield "random", _there_are(job.workers, "workers")
-        yield from beyond("node", self.node, job.agents, "agents")
-        yield from beyond("stage", self.stage, job.stages, "stages")
-        yield from beyond("micro_batch", self.micro_batch, job.micro_batches, "micro-batches")
+            yield "random", _job_size_text(job.workers, "workers")
+        yield from index_refusals("node", self.node, job.agents, "agents")
+        yield from index_refusals("stage", self.stage, job.stages, "stages")
+        yield from index_refusals("micro_batch", self.micro_batch, job.micro_batches, "micro-batches")
         yield from self.refusals_for_engine(job.model_name)
         if self.step > job.steps:
             yield "step", f"the job ends with step {job.steps}"
         if self.holder is not None and not (job.copies and job.workers > 1):
             yield "holder", "nobody holds snapshots: see snapshot.copies"
-        if self.ends_agents and self.hits is not Victim.WORKER and job.agents < 2:
+        if self.ends_agents and self.victim_kind is not Victim.WORKER and job.agents < 2:
             yield "what", "would end the job with its only agent: launch with --agents 2 or more"
 
     def refusals_for_engine(self, model_name: str) -> Iterator[Refusal]:
@@ -223,23 +225,27 @@ class Fault(Section):
     # -- what follows from the above ---------------------------------------------------------------------------
 
     @property
-    def inside(self) -> bool:
+    def is_self_injected(self) -> bool:
         """Whether the victim injects the fault into itself."""
         return self.phase is not None or not self._defines("from_outside")
 
     @property
-    def repeated(self) -> bool:
+    def is_repeated(self) -> bool:
         return self.every_steps is not None or self.every_s is not None
 
     @property
-    def timed(self) -> bool:
+    def is_scheduled_externally(self) -> bool:
         """Whether the fault waits for an event or repeats, so that its time is decided by watching from outside."""
-        return self.after is not None or self.repeated
+        return self.after is not None or self.is_repeated
 
     @property
     def awaited_in_step(self) -> int | None:
         """The step that the victims don't finish until the fault has come from outside; None without a fixed step."""
-        return None if self.inside or self.timed or self.delay_s else self.spare_by or self.step
+        return (
+            None
+            if self.is_self_injected or self.is_scheduled_externally or self.delay_s
+            else self.spare_by or self.step
+        )
 
     def for_unedited_script(self) -> Self | None:
         """Return this fault as one that is injected from outside, or None if that is not possible.
@@ -247,20 +253,20 @@ class Fault(Section):
         An unedited script needs that form, as its steps have no phases.
         """
         if self.phase is None:
-            return None if self.inside else self
+            return None if self.is_self_injected else self
         if self.phase not in list(StepPart) or not self._defines("from_outside"):
             return None
         return self.model_copy(update={"phase": None, "micro_batch": None, "nth": self.nth if self.after else 1})
 
     def lasts_in(self, step: int) -> bool:
         """Return whether this fault lasts for whole steps, and `step` is among them."""
-        return self._defines("in_steps") and self._in_time(step)
+        return self._defines("in_steps") and self._is_in_step_range(step)
 
     def acts_in(self, step: int) -> bool:
-        """Return whether a victim may inject this fault into itself at some point of `step`; see `own_point`."""
-        return self._defines("in_worker") and (self.newcomer or self._in_time(step))
+        """Return whether a victim may inject this fault into itself at some point of `step`; see `triggers_at`."""
+        return self._defines("in_worker") and (self.newcomer or self._is_in_step_range(step))
 
-    def own_point(self, step: int, point: str, nth: int = 1, *, newcomer: bool = False) -> bool:
+    def triggers_at(self, step: int, point: str, nth: int = 1, *, newcomer: bool = False) -> bool:
         """Return whether a victim acts when it reaches `point` of `step` for the `nth` time.
 
         Args:
@@ -268,7 +274,7 @@ class Fault(Section):
         """
         if (self.phase or self.default_phase) != point or nth < self.nth or not self._defines("in_worker"):
             return False
-        return newcomer and step == 1 if self.newcomer else self._in_time(step)
+        return newcomer and step == 1 if self.newcomer else self._is_in_step_range(step)
 
     def record(
         self,
@@ -298,7 +304,7 @@ class Fault(Section):
         """Return whether this kind overrides the named method of `Fault`."""
         return any(method in vars(kind) for kind in cls.__mro__[: cls.__mro__.index(Fault)])
 
-    def _in_time(self, step: int) -> bool:
+    def _is_in_step_range(self, step: int) -> bool:
         """Return whether `step` lies between the fault's first step and its last one, if it has one."""
         return self.step <= step and (self.until is None or step <= self.until)
 
@@ -306,22 +312,22 @@ class Fault(Section):
 
     def _victim_refusals(self) -> Iterator[Refusal]:
         """Yield the key and the remedy for each mistake in how the fault chooses its victims."""
-        given = [key for key in ("ranks", "stage", "node", "holder") if getattr(self, key) not in (None, ())]
-        chosen = [*given, *(["random"] if self.random is not None else [])]
+        selectors = [key for key in ("ranks", "stage", "node", "holder") if getattr(self, key) not in (None, ())]
+        victim_keys = [*selectors, *(["random"] if self.random is not None else [])]
         if self.victim is not Victim.WORKER and not self.hits_agents:
             yield "victim", f"what = '{self.what}' happens to workers; agents can be killed, stopped or terminated"
         if not self.has_victims or self.victim is Victim.COORDINATOR:
-            whose = "there is one coordinator" if self.has_victims else f"what = '{self.what}' is not done to workers"
-            yield from ((key, f"{whose}: leave it out") for key in chosen)
-        elif not chosen:
+            reason = "there is one coordinator" if self.has_victims else f"what = '{self.what}' is not done to workers"
+            yield from ((key, f"{reason}: leave it out") for key in victim_keys)
+        elif not victim_keys:
             yield "ranks", "name the victims, or choose them by stage, node, holder or random"
-        if len(given) > 1:
-            yield given[1], f"the victims are chosen by {given[0]} already"
+        if len(selectors) > 1:
+            yield selectors[1], f"the victims are chosen by {selectors[0]} already"
 
     def _point_refusals(self) -> Iterator[Refusal]:
         """Yield the key and the remedy for each mistake in the fault's `phase`, `nth` and `micro_batch`."""
         if self.phase is None:
-            if self.inside and self._defines("in_worker") and self.default_phase is None:
+            if self.is_self_injected and self._defines("in_worker") and self.default_phase is None:
                 yield "phase", f"what = '{self.what}' happens inside a worker: name a phase"
             if self.nth > 1 and self.after is None:
                 yield "nth", "counts how often a phase is reached: name a phase, or an event in `after`"
@@ -341,17 +347,19 @@ class Fault(Section):
 
     def _timing_refusals(self) -> Iterator[Refusal]:
         """Yield the key and the remedy for each mistake in when the fault happens, and how it repeats."""
-        if self.after is not None and self.repeated:
+        if self.after is not None and self.is_repeated:
             yield "after", "goes without every_steps and every_s"
         if self.every_s is not None and self.every_steps is not None:
             yield "every_s", "give it or every_steps"
-        if self.delay_s and self.after is None and (self.inside or self.repeated):
+        if self.delay_s and self.after is None and (self.is_self_injected or self.is_repeated):
             yield "delay_s", "counts from a step or an event, as seen from outside: name its kind in `after`"
-        if self.times is not None and not self.repeated:
+        if self.times is not None and not self.is_repeated:
             yield "times", "goes with every_steps or every_s"
-        if self.spare_by is not None and (self.inside or self.timed or self.spare_by < self.step):
+        if self.spare_by is not None and (
+            self.is_self_injected or self.is_scheduled_externally or self.spare_by < self.step
+        ):
             yield "spare_by", "give a step not before `step`, and no phase"
-        once = not self.inside and not self.repeated
+        once = not self.is_self_injected and not self.is_repeated
         if self.until is not None and (once or self.until < self.step):
             yield "until", "give a step not before `step`, and a phase or a rate"
 
@@ -391,11 +399,11 @@ _NOT_IN_EXTRA_FIELDS = {"what", "ranks", "stage", "node", "holder", "random", "s
 _NOT_IN_EXTRA_FIELDS |= {"after", "delay_s", "every_steps", "every_s", "times"}
 
 
-def beyond(key: str, value: int | None, size: int, noun: str) -> Iterator[Refusal]:
+def index_refusals(key: str, value: int | None, size: int, noun: str) -> Iterator[Refusal]:
     """Yield a refusal if `value`, an index that counts from 0, is too large for a job with `size` such things."""
     if value is not None and value >= size:
-        yield key, f"{_there_are(size, noun)}, counted from 0"
+        yield key, f"{_job_size_text(size, noun)}, counted from 0"
 
 
-def _there_are(size: int, noun: str) -> str:
+def _job_size_text(size: int, noun: str) -> str:
     return f"the job has {size} {noun}" if size > 1 else f"the job has only one of the {noun}"

@@ -48,13 +48,13 @@ class Router:
 
     def cut(self, sides: Sequence[Sequence[int]], *, one_way: bool = False) -> None:
         """Drop all packets between hosts of different sides; or only those from the first side to the others."""
-        self._change("add", sides, one_way)
+        self._change_drop_rules("add", sides, one_way)
 
     def heal(self, sides: Sequence[Sequence[int]], *, one_way: bool = False) -> None:
-        self._change("del", sides, one_way)
+        self._change_drop_rules("del", sides, one_way)
 
-    def _change(self, how: str, sides: Sequence[Sequence[int]], one_way: bool) -> None:
-        """Add or delete the rules that drop packets between hosts of different sides; `how` is `add` or `del`."""
+    def _change_drop_rules(self, operation: str, sides: Sequence[Sequence[int]], one_way: bool) -> None:
+        """Add or delete the rules that drop packets between hosts of different sides; `operation` is `add` or `del`."""
         pairs = [
             (sender, receiver)
             for number, side in enumerate(sides[:1] if one_way else sides)
@@ -65,7 +65,7 @@ class Router:
         ]
         _ip(
             self.path,
-            (f"rule {how} from {address(sender)} to {address(receiver)} blackhole" for sender, receiver in pairs),
+            (f"rule {operation} from {address(sender)} to {address(receiver)} blackhole" for sender, receiver in pairs),
         )
 
     def keep(self, run_folder: Path) -> None:
@@ -95,7 +95,7 @@ class Hosts(AbstractContextManager["Hosts"]):
             for _ in range(count + 1):
                 self._namespaces.append(_new_namespace())
             self.router = Router(path=self._path(count), hosts=count)
-            self._wire(count)
+            self._connect_to_router(count)
         except BaseException:
             self.close()
             raise
@@ -103,14 +103,14 @@ class Hosts(AbstractContextManager["Hosts"]):
     def _path(self, number: int) -> str:
         return f"/proc/{os.getpid()}/fd/{self._namespaces[number]}"
 
-    def _wire(self, count: int) -> None:
+    def _connect_to_router(self, count: int) -> None:
         """Connect each host to the router by a veth pair, with addresses and a default route."""
         for host in range(count):
-            gate = f"{NETWORK}.{host}.1"
+            gateway = f"{NETWORK}.{host}.1"
             port = f"host{host}"
             peer = f"link add {port} type veth peer name eth0 netns {self._path(host)}"
-            _ip(self.router.path, [peer, f"addr add {gate}/24 dev {port}", f"link set {port} up"])
-            on_host = [f"addr add {address(host)}/24 dev eth0", "link set eth0 up", f"route add default via {gate}"]
+            _ip(self.router.path, [peer, f"addr add {gateway}/24 dev {port}", f"link set {port} up"])
+            on_host = [f"addr add {address(host)}/24 dev eth0", "link set eth0 up", f"route add default via {gateway}"]
             _ip(self._path(host), ["link set lo up", *on_host])
 
     def command(self, host: int, command: Sequence[str]) -> list[str]:

@@ -13,7 +13,7 @@ from elaswave.base.grouping import grouped
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
 from elaswave.errors import ConfigError, LaunchError
-from elaswave.faults.coordination import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
+from elaswave.faults.coordination import FaultRequests, agree_on_victims, claim, is_claimed, is_released, ranks_hit
 from elaswave.faults.external_injector import choose_victims
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
@@ -48,14 +48,14 @@ class Injector:
         self._run_folder = run_folder
         self._rank = rank
         self._recorder = recorder
-        self._orders = Orders(run_folder)
+        self._requests = FaultRequests(run_folder)
         self._faults: list[tuple[str, Fault]] = []
         self._acting_in_step: list[tuple[str, Fault]] = []  # those that may hit at some point of this step
         self._lasting_in_step: list[tuple[str, Fault]] = []  # those that last for this whole step
         self._step = 0
         self._reached = Counter[str]()  # how often each point of this step was reached
         self._victims: dict[str, tuple[int, ...]] = {}
-        self._begun: set[str] = set()
+        self._started_names: set[str] = set()
         self._lasting: list[Fault] = []
         named = [(str(number), fault) for number, fault in enumerate(scenario.fault if scenario else ())]
         self._add_faults(named)
@@ -64,7 +64,9 @@ class Injector:
 
     def _add_faults(self, faults: Iterable[tuple[str, Fault]]) -> None:
         """Take on those of the named faults that a worker injects into itself, and that no outside timing decides."""
-        self._faults += [(name, fault) for name, fault in faults if fault.inside and not fault.timed]
+        self._faults += [
+            (name, fault) for name, fault in faults if fault.is_self_injected and not fault.is_scheduled_externally
+        ]
         self._select_for_step()
 
     def _select_for_step(self) -> None:
@@ -81,8 +83,8 @@ class Injector:
             self._check_engine(job)
         while self._backward_hooks:
             self._backward_hooks.pop().remove()
-        if fresh := self._orders.new():
-            self._add_faults(fresh)
+        if requested := self._requests.poll():
+            self._add_faults(requested)
         if step in self._awaited and point == StepPart.REDUCE:
             self._await_from_outside(self._awaited.pop(step), job)
         if not self._faults:
@@ -96,7 +98,7 @@ class Injector:
         for name, fault in self._acting_in_step:
             if fault.micro_batch is not None and job.part_fields.get("micro_batch") != fault.micro_batch:
                 continue
-            is_at_point = fault.own_point(step, point, self._reached[point], newcomer=job.has_committed_step)
+            is_at_point = fault.triggers_at(step, point, self._reached[point], newcomer=job.has_committed_step)
             if is_at_point and self._is_victim(name, fault, job):
                 self._inject(name, fault, step, point, job)
         if point == StepPart.FORWARD:
@@ -158,7 +160,7 @@ class Injector:
         if fault.ranks and fault.random is None:
             return self._rank() in fault.ranks
         if name not in self._victims:
-            ranks = choose_victims(fault, roles(job), name)
+            ranks = choose_victims(fault, member_roles(job), name)
             if not ranks:
                 return False
             self._victims[name] = agree_on_victims(self._run_folder, name, ranks)
@@ -177,17 +179,17 @@ class Injector:
     def _apply_lasting(self, job: Member) -> None:
         """Begin and end this worker's faults that last for whole steps, as the current step requires."""
         for name, fault in self._lasting_in_step:
-            is_victim = name not in self._begun and self._is_victim(name, fault, job)
+            is_victim = name not in self._started_names and self._is_victim(name, fault, job)
             if is_victim and claim(self._run_folder, name, self._rank()):
-                self._begun.add(name)
+                self._started_names.add(name)
                 fault.record(self._recorder, name, self._step, self._rank(), os.getpid())
         before = self._lasting
-        self._lasting = [fault for name, fault in self._lasting_in_step if name in self._begun]
+        self._lasting = [fault for name, fault in self._lasting_in_step if name in self._started_names]
         for kind in {type(fault) for fault in (*before, *self._lasting)}:
             kind.in_steps(job, [fault for fault in self._lasting if isinstance(fault, kind)])
 
 
-def roles(job: Member) -> list[RankState]:
+def member_roles(job: Member) -> list[RankState]:
     """Return each member's rank, node and stage, and the ranks whose snapshots it holds.
 
     The list is empty while these roles are being decided.

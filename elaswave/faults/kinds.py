@@ -22,7 +22,7 @@ from pydantic import Field
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.errors import LaunchError
-from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, beyond
+from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, index_refusals
 from elaswave.faults.hosts import find_router
 from elaswave.launch.bootstrap import PARENT_PID
 from elaswave.run.events import StepPart
@@ -82,7 +82,7 @@ class Term(Fault):
     """Seconds that the agent has to leave."""
 
     @property
-    def hits(self) -> Victim:
+    def victim_kind(self) -> Victim:
         return Victim.AGENT if self.victim is Victim.WORKER else self.victim
 
     @property
@@ -279,7 +279,7 @@ class Reset(Fault):
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
         yield from super().refusals_for(job)
-        yield from beyond("peer", self.peer, job.workers, "workers")
+        yield from index_refusals("peer", self.peer, job.workers, "workers")
 
 
 def _reset(connection: socket.socket) -> None:
@@ -346,7 +346,9 @@ class Cut(Outage):
         yield from super().refusals_for(job)
         if job.hosts < 2:
             yield "what", "needs hosts with a network of their own: launch with --hosts 2 or more"
-        yield from beyond("sides", max((host for side in self.sides for host in side), default=0), job.hosts, "hosts")
+        yield from index_refusals(
+            "sides", max((host for side in self.sides for host in side), default=0), job.hosts, "hosts"
+        )
 
 
 class Fill(Outage):
@@ -371,9 +373,12 @@ class Fill(Outage):
         """Yield the usual refusals, and one if the disk has so much free space that others may need it."""
         yield from super().refusals_for(job)
         if job.free_bytes > FILL_MAX_BYTES:
-            free, most = (size >> 20 for size in (job.free_bytes, FILL_MAX_BYTES))
-            problem = f"{free} MiB are free on the disk of the run folder, which others may need; "
-            yield "what", f"{problem}use one with at most {most} MiB, such as: mount -t tmpfs -o size=128m tmpfs runs"
+            free_mib, limit_mib = (size >> 20 for size in (job.free_bytes, FILL_MAX_BYTES))
+            problem = f"{free_mib} MiB are free on the disk of the run folder, which others may need; "
+            yield (
+                "what",
+                f"{problem}use one with at most {limit_mib} MiB, such as: mount -t tmpfs -o size=128m tmpfs runs",
+            )
 
 
 BLOCK_BYTES = 1 << 20

@@ -13,17 +13,19 @@ _SOCKET = "socket {}"
 _MEMORY = "shared memory {}"
 
 
-def left_over(record: RunRecord) -> Iterator[str]:
+def find_leaks(record: RunRecord) -> Iterator[str]:
     """Yield a message for each process of a run that still lives, and each socket or shared memory still open."""
-    known = {(event["pid"], event["started_ticks"]) for event in record.processes}
+    run_processes = {(event["pid"], event["started_ticks"]) for event in record.processes}
     owners = {_SOCKET.format(inode): event["pid"] for event in record.processes for inode in event["listeners"]}
     owners |= {_MEMORY.format(event["memory"]): event["pid"] for event in record.all(Kind.JOINED)}
-    marks = {RUN_FOLDER + os.fsencode(path) for path in (record.folder.absolute(), record.folder.resolve())}
+    environment_entries = {
+        RUN_FOLDER + os.fsencode(path) for path in (record.folder.absolute(), record.folder.resolve())
+    }
     for pid in filter(str.isdigit, os.listdir(PROC)):
         path = f"{PROC}/{pid}"
         if int(pid) == os.getpid() or (ticks := _started_ticks(path)) is None:
             continue
-        if (int(pid), ticks) in known or marks & set(_read(f"{path}/environ").split(b"\0")):
+        if (int(pid), ticks) in run_processes or environment_entries & set(_read(f"{path}/environ").split(b"\0")):
             yield f"process {pid} still runs: {_command(path)}"
         for name in sorted(_open_files(path) & owners.keys()):
             yield f"process {pid} has {name} of process {owners[name]}: {_command(path)}"

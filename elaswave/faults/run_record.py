@@ -28,7 +28,7 @@ class _Strict(BaseModel):
     model_config = ConfigDict(strict=True)
 
 
-class Statement(_Strict):
+class EventModel(_Strict):
     """The fields that the checker validates in an event of any kind."""
 
     kind: str
@@ -37,7 +37,7 @@ class Statement(_Strict):
     worker_id: str = ""
 
 
-class _ByWorker(Statement):
+class _WorkerEventModel(EventModel):
     pid: Number
     worker_id: str
     epoch: Number
@@ -58,8 +58,8 @@ def _bounded(hint: Any) -> Any:
 
 
 def _event_model(
-    kind: Kind, base: type[Statement], *names: str, **others: tuple[Any, Any]
-) -> tuple[str, type[Statement]]:
+    kind: Kind, base: type[EventModel], *names: str, **others: tuple[Any, Any]
+) -> tuple[str, type[EventModel]]:
     """Return the name of a kind of event, and a model that validates the fields which the checker needs.
 
     The fields in `names` get their types from `event_fields`; `others` have a type and a default of their own.
@@ -71,18 +71,18 @@ def _event_model(
 
 _KINDS = dict(
     (
-        _event_model(Kind.BALLOT, _ByWorker, "step", "losses", gradients=(list[GradientPart], ...)),
-        _event_model(Kind.ERROR, Statement, "message"),
-        _event_model(Kind.FAULT, Statement, "what", "target_pid", ahead_s=(Seconds, 0.0)),
-        _event_model(Kind.JOINED, _ByWorker, "started_ticks", "listeners", "memory"),
-        _event_model(Kind.LEFT, Statement, "reason"),
-        _event_model(Kind.NODE, Statement, "started_ticks", "listeners", pid=(Number, ...)),
-        _event_model(Kind.RECOVERY, _ByWorker, "step", "memory"),
-        _event_model(Kind.STEP_COMMITTED, _ByWorker, "step", "voted", "digest", "loss"),
-        _event_model(Kind.REVIEWED, Statement, doubtful_from=(Number | None, None)),
-        _event_model(Kind.WENT_BACK, Statement, "to", "epoch"),
-        _event_model(Kind.WRONG, Statement, "step", "what", "cause", "target_worker_id"),
-        _event_model(Kind.VIEW, Statement, "epoch", "follows", "term", "node_id", "members"),
+        _event_model(Kind.BALLOT, _WorkerEventModel, "step", "losses", gradients=(list[GradientPart], ...)),
+        _event_model(Kind.ERROR, EventModel, "message"),
+        _event_model(Kind.FAULT, EventModel, "what", "target_pid", ahead_s=(Seconds, 0.0)),
+        _event_model(Kind.JOINED, _WorkerEventModel, "started_ticks", "listeners", "memory"),
+        _event_model(Kind.LEFT, EventModel, "reason"),
+        _event_model(Kind.NODE, EventModel, "started_ticks", "listeners", pid=(Number, ...)),
+        _event_model(Kind.RECOVERY, _WorkerEventModel, "step", "memory"),
+        _event_model(Kind.STEP_COMMITTED, _WorkerEventModel, "step", "voted", "digest", "loss"),
+        _event_model(Kind.REVIEWED, EventModel, doubtful_from=(Number | None, None)),
+        _event_model(Kind.WENT_BACK, EventModel, "to", "epoch"),
+        _event_model(Kind.WRONG, EventModel, "step", "what", "cause", "target_worker_id"),
+        _event_model(Kind.VIEW, EventModel, "epoch", "follows", "term", "node_id", "members"),
     )
 )
 
@@ -110,10 +110,10 @@ class Settings(_Strict):
     checkpoint: _Checkpoint = _Checkpoint()
 
 
-def wrong_with(event: Mapping[str, Any]) -> str | None:
+def validation_problem(event: Mapping[str, Any]) -> str | None:
     """Return what is wrong with an event's fields, or None if they are valid."""
     try:
-        _KINDS.get(str(event.get("kind")), Statement).model_validate(event)
+        _KINDS.get(str(event.get("kind")), EventModel).model_validate(event)
     except ValidationError as error:
         return _describe(error)
     return None
@@ -153,16 +153,18 @@ class RunRecord:
     def commits(self) -> list[Event]:
         """The commit events, without those that were discarded when the job went back to a checkpoint."""
         commits = self.all(Kind.STEP_COMMITTED)
-        for back in self.all(Kind.WENT_BACK):
-            commits = [event for event in commits if event["step"] <= back["to"] or event["epoch"] > back["epoch"]]
+        for rollback in self.all(Kind.WENT_BACK):
+            commits = [
+                event for event in commits if event["step"] <= rollback["to"] or event["epoch"] > rollback["epoch"]
+            ]
         return commits
 
     @cached_property
     def trusted_commits(self) -> list[Event]:
         """The `commits`, without those of workers that were excluded for the wrong weights that they committed."""
         wrong = [event for event in self.all(Kind.WRONG) if (event["what"], event["cause"]) == ("weights", "processor")]
-        refuted = {(event["step"], event["target_worker_id"]) for event in wrong}
-        return [event for event in self.commits if (event["step"], event["worker_id"]) not in refuted]
+        corrupted = {(event["step"], event["target_worker_id"]) for event in wrong}
+        return [event for event in self.commits if (event["step"], event["worker_id"]) not in corrupted]
 
     @property
     def processes(self) -> list[Event]:
@@ -184,7 +186,9 @@ class RunRecord:
 
 def read_record(folder: Path) -> RunRecord:
     """Read a run folder. Skips lines that a killed process or a full disk has truncated; raises for invalid events."""
-    files = {path.name: _in_true_time(list(_events(path))) for path in sorted((folder / "events").glob("*.jsonl"))}
+    files = {
+        path.name: _with_corrected_times(list(_events(path))) for path in sorted((folder / "events").glob("*.jsonl"))
+    }
     if not any(files.values()):
         raise ConfigError("run", str(folder), "has no events that could be checked")
     return RunRecord(folder=folder, settings=_settings(folder / "config.json"), files=files)
@@ -208,8 +212,8 @@ def _events(path: Path) -> Iterator[Event]:
         event = _parsed(line)
         if not isinstance(event, dict):
             continue
-        if (wrong := wrong_with(event)) is not None:
-            problem = f"line {number} cannot be relied on, of kind {str(event.get('kind'))[:40]!r}: {wrong}"
+        if (invalid_field := validation_problem(event)) is not None:
+            problem = f"line {number} cannot be relied on, of kind {str(event.get('kind'))[:40]!r}: {invalid_field}"
             raise ConfigError("run", str(path), f"{problem}; it is damaged, or of another version")
         yield event
 
@@ -225,7 +229,7 @@ def _parsed(line: bytes) -> object:
             return None
 
 
-def _in_true_time(events: Sequence[Event]) -> list[Event]:
+def _with_corrected_times(events: Sequence[Event]) -> list[Event]:
     """Return the events of a process with correct times, also if an earlier release has let a fault shift them."""
     corrected = []
     ahead_s = 0.0

@@ -88,7 +88,9 @@ def from_values(values: Mapping[str, Any], source: str) -> Scenario:
     except ValidationError as error:
         problem = error.errors()[0]
         key = ".".join(str(part) for part in problem["loc"])
-        remedy = _unknown(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
+        remedy = (
+            _unknown_key_remedy(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
+        )
         if len(problem["loc"]) == 1:  # outside of any fault
             table = "[trace]" if closest_name(key, ["trace"]) else "[[fault]]"
             remedy = f"did you mean {table}? Write that line above the table's keys"
@@ -97,7 +99,7 @@ def from_values(values: Mapping[str, Any], source: str) -> Scenario:
     return scenario
 
 
-def _unknown(key: str) -> str:
+def _unknown_key_remedy(key: str) -> str:
     """Return the remedy for an unknown key of a fault: the kinds that have it, or else similar and known keys."""
     owners = [name for name, kind in KINDS.items() if key in kind.own_keys()]
     if owners:
@@ -118,20 +120,20 @@ def check_keys(path: str, faults: Sequence[Fault]) -> None:
     """Raise ConfigError for the first fault that no job could have."""
     if not faults:
         raise ConfigError(f"{path}: fault", [], "write at least one [[fault]]")
-    _refuse(path, faults, (fault.refusals() for fault in faults))
+    _raise_first_refusal(path, faults, (fault.refusals() for fault in faults))
 
 
 def check_limits(path: str, faults: Sequence[Fault], limits: Limits) -> None:
     """Raise ConfigError for the first fault that this job cannot have."""
-    _refuse(path, faults, (fault.refusals_for(limits) for fault in faults))
+    _raise_first_refusal(path, faults, (fault.refusals_for(limits) for fault in faults))
 
 
 def check_engine(path: str, faults: Sequence[Fault], model_name: str) -> None:
     """Raise ConfigError for the first fault at a phase that this job's engine lacks."""
-    _refuse(path, faults, (fault.refusals_for_engine(model_name) for fault in faults))
+    _raise_first_refusal(path, faults, (fault.refusals_for_engine(model_name) for fault in faults))
 
 
-def _refuse(path: str, faults: Sequence[Fault], refusals_by_fault: Iterable[Iterator[Refusal]]) -> None:
+def _raise_first_refusal(path: str, faults: Sequence[Fault], refusals_by_fault: Iterable[Iterator[Refusal]]) -> None:
     """Raise ConfigError for the first refusal, a key with its remedy, of any fault in the scenario file `path`."""
     for number, (fault, refusals) in enumerate(zip(faults, refusals_by_fault, strict=True)):
         for key, remedy in refusals:

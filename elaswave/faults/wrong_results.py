@@ -43,21 +43,21 @@ def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
     _installed.close()
     _faults[:] = faults
     for fault in faults:
-        spoil = partial(_spoil, fault, random.Random(fault.seed))
+        corrupt = partial(_corrupt, fault, random.Random(fault.seed))
         if fault.operations == "optimizer":
-            _hook_optimizers(spoil)
-            _replace_step_of_shards(spoil)
+            _hook_optimizers(corrupt)
+            _replace_step_of_shards(corrupt)
         else:
-            _replace_products(device, spoil)
+            _replace_products(device, corrupt)
 
 
-def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None]) -> None:
-    """Override torch's kernels for matrix products on this type of device, so that `spoil` corrupts each result."""
+def _replace_products(device: torch.device, corrupt: Callable[[torch.Tensor], None]) -> None:
+    """Override torch's kernels for matrix products on this type of device, so that `corrupt` corrupts each result."""
 
     def product(name: str, *arguments: Any, **options: Any) -> torch.Tensor:
         # The `out=` overload has its own kernel, so this doesn't recurse.
         result = getattr(torch, name)(*arguments, **options, out=arguments[-1].new_empty(0))
-        spoil(result)
+        corrupt(result)
         return result
 
     library = torch.library.Library("aten", "IMPL")
@@ -67,22 +67,22 @@ def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None
             library.impl(name, partial(product, name), torch._C._dispatch_key_for_device(device.type))
 
 
-def _replace_step_of_shards(spoil: Callable[[torch.Tensor], None]) -> None:
+def _replace_step_of_shards(corrupt: Callable[[torch.Tensor], None]) -> None:
     """Patch `ShardedOptimizer.step` to corrupt the new master weights.
 
     The pipeline engine has an AdamW of its own, which calls no hook.
     """
-    right_step = ShardedOptimizer.step
+    original_step = ShardedOptimizer.step
 
     def step(*arguments: Any) -> ShardSlot:
-        slot = right_step(*arguments)
-        spoil(slot.tensors[MASTER])
+        slot = original_step(*arguments)
+        corrupt(slot.tensors[MASTER])
         return slot
 
     _installed.enter_context(patch.object(ShardedOptimizer, "step", step))
 
 
-def _hook_optimizers(spoil: Callable[[torch.Tensor], None]) -> None:
+def _hook_optimizers(corrupt: Callable[[torch.Tensor], None]) -> None:
     """Make every torch optimizer corrupt its parameters after each step.
 
     During each step, an optimizer gets a hook before all its other hooks, so that none of them sees the right results.
@@ -90,25 +90,25 @@ def _hook_optimizers(spoil: Callable[[torch.Tensor], None]) -> None:
     hooks = list[Any]()
 
     def add_hook(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        hooks.append(optimizer.register_step_post_hook(partial(_after_optimizer, spoil)))
+        hooks.append(optimizer.register_step_post_hook(partial(_after_optimizer, corrupt)))
         hooks[-1].hooks_dict_ref().move_to_end(hooks[-1].id, last=False)
 
     _installed.callback(register_optimizer_step_pre_hook(add_hook).remove)
     _installed.callback(register_optimizer_step_post_hook(lambda *_: hooks.pop().remove()).remove)
 
 
-def _after_optimizer(spoil: Callable[[torch.Tensor], None], optimizer: torch.optim.Optimizer, *_: object) -> None:
+def _after_optimizer(corrupt: Callable[[torch.Tensor], None], optimizer: torch.optim.Optimizer, *_: object) -> None:
     for group in optimizer.param_groups:
         for parameter in group["params"]:
-            spoil(parameter.data)
+            corrupt(parameter.data)
 
 
-def _spoil(fault: "Wrong", chance: random.Random, results: torch.Tensor) -> None:
+def _corrupt(fault: "Wrong", generator: random.Random, results: torch.Tensor) -> None:
     """Multiply the fault's share of the results by `FACTOR` in place, in a random share `fault.rate` of the calls."""
-    if not results.is_floating_point() or chance.random() >= fault.rate:
+    if not results.is_floating_point() or generator.random() >= fault.rate:
         return
     # A value is hit if its bits, read as an integer, leave a certain remainder.
     period = round(1 / fault.values) | 1  # odd, as the last bits of rounded values are zero
-    pattern = 1 if fault.rate == 1 else chance.randrange(period)
+    pattern = 1 if fault.rate == 1 else generator.randrange(period)
     is_hit = results.view(INTEGERS[results.itemsize]).long() % period == pattern
     results.copy_(torch.where(is_hit, results * FACTOR, results))

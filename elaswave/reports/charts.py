@@ -210,25 +210,25 @@ def fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bot
     used_until_x = x.start
     # The last entry is no fault: it ends the room for the last label.
     positions = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
-    for (at, group), (next_at, _) in pairwise(positions):
+    for (mark_x, group), (next_x, _) in pairwise(positions):
         label = "; ".join(map(_ranks_and_cause, group))
         width = 7.5 * len(label) + 20  # an estimate, in pixels
-        room = next_at - 6 - at
-        is_on_left = width > room and at - width >= used_until_x
+        room = next_x - 6 - mark_x
+        is_on_left = width > room and mark_x - width >= used_until_x
         is_shown = is_on_left or width <= room
         title = "; ".join(
             f"{_ranks_and_cause(recovery)} at step {recovery.step + 1}, back in {duration(recovery.mttr_s)}"
             for recovery in group
         )
-        line = el("line", x1=at, x2=at, y1=top, y2=bottom, class_="fault")
+        line = el("line", x1=mark_x, x2=mark_x, y1=top, y2=bottom, class_="fault")
         attributes = {
-            "x": at - 9 if is_on_left else at + 9,
+            "x": mark_x - 9 if is_on_left else mark_x + 9,
             "y": top - 6,
             "class_": "tick bad end" if is_on_left else "tick bad",
         }
         name = el("text", label if is_shown else "", **attributes)
-        marks.append(el("g", el("title", title), line, markup.cross(at, top - 10, 4.0), name))
-        used_until_x = at + (width if is_shown and not is_on_left else 6)
+        marks.append(el("g", el("title", title), line, markup.cross(mark_x, top - 10, 4.0), name))
+        used_until_x = mark_x + (width if is_shown and not is_on_left else 6)
     return join(marks)
 
 
@@ -272,7 +272,7 @@ def _losses(ledger: Ledger) -> list[tuple[float, float]]:
     kept = list[tuple[float, float]]()
     while part := list(islice(points, PART_STEPS)):
         # Each part gets its share of about 4,800 points in all.
-        kept += downsample(part, max(2, 4800 * len(part) // ledger.num_steps)) if ledger.folded else part
+        kept += downsample(part, max(2, 4800 * len(part) // ledger.num_steps)) if ledger.compacted else part
     return kept
 
 
@@ -328,26 +328,31 @@ def window_chart(window: Window) -> Markup:
     return figure(height, title, *rows, x_labels(x, height - BOTTOM, time_label, 8))
 
 
-def plan_chart(parts: Sequence[RankPlan]) -> Markup:
+def plan_chart(rank_plans: Sequence[RankPlan]) -> Markup:
     """Draw a row for each rank over the layers: what it holds and held before, its micro-batches and its clock."""
-    shown = sorted(parts, key=lambda part: (not part.lost, part.rank))[:LANES_MAX]
-    shown.sort(key=lambda part: (part.stage is None, part.stage or 0, part.rank))
+    shown = sorted(rank_plans, key=lambda rank_plan: (not rank_plan.lost, rank_plan.rank))[:LANES_MAX]
+    shown.sort(key=lambda rank_plan: (rank_plan.stage is None, rank_plan.stage or 0, rank_plan.rank))
     top = 12.0
-    layers = max((stop for part in parts for _, stop in (*part.layers, *part.before)), default=1)
+    layers = max((stop for rank_plan in rank_plans for _, stop in (*rank_plan.layers, *rank_plan.before)), default=1)
     height = top + ROW * len(shown) + BOTTOM
     x = Axis(0.0, float(layers), LEFT + 60, WIDTH - 260.0)
     rows = []
-    for number, part in enumerate(shown):
-        stage = "idle" if part.stage is None else f"stage {part.stage}"
-        if part.lost:
+    for number, rank_plan in enumerate(shown):
+        stage = "idle" if rank_plan.stage is None else f"stage {rank_plan.stage}"
+        if rank_plan.lost:
             stage = "lost"
-        boxes = [Box(*layer_range, "p-before", "held before", inset=2) for layer_range in part.before]
-        css_class = f"p-stage{(part.stage or 0) % STAGE_COLOURS}"
+        boxes = [Box(*layer_range, "p-before", "held before", inset=2) for layer_range in rank_plan.before]
+        css_class = f"p-stage{(rank_plan.stage or 0) % STAGE_COLOURS}"
         boxes += [
-            Box(a, b, css_class, f"rank {part.rank}, {stage}: layers {a} to {b - 1}", inset=4) for a, b in part.layers
+            Box(a, b, css_class, f"rank {rank_plan.rank}, {stage}: layers {a} to {b - 1}", inset=4)
+            for a, b in rank_plan.layers
         ]
-        clock = f", {part.mhz} MHz" if part.mhz is not None else ""
-        note = "" if part.lost else f"{part.micro_batches} micro-batch{'' if part.micro_batches == 1 else 'es'}{clock}"
-        lost = x.high if part.lost else None
-        rows.append(_row(f"rank {part.rank}, {stage}", boxes, x, top + ROW * number, ROW, note=note, lost=lost))
+        clock = f", {rank_plan.mhz} MHz" if rank_plan.mhz is not None else ""
+        note = (
+            ""
+            if rank_plan.lost
+            else f"{rank_plan.micro_batches} micro-batch{'' if rank_plan.micro_batches == 1 else 'es'}{clock}"
+        )
+        lost = x.high if rank_plan.lost else None
+        rows.append(_row(f"rank {rank_plan.rank}, {stage}", boxes, x, top + ROW * number, ROW, note=note, lost=lost))
     return figure(height, *rows, x_labels(x, height - BOTTOM, lambda v: f"{v:g}", 8, first="layer ", whole=True))

@@ -63,16 +63,16 @@ _ROW = np.dtype(
 Event = dict[str, Any]
 
 
-class Irregular(Exception):
+class CannotCompact(Exception):
     """The event files can't be folded, and have to be read event by event."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FoldedSteps:
+class CompactedSteps:
     """The ordinary steps that have not kept their events."""
 
     first_step: int  # that the arrays begin with
-    is_folded: NDArray[np.bool_]
+    is_compacted: NDArray[np.bool_]
     losses: NDArray[np.float64]
     digests: NDArray[np.bytes_]
     count: int
@@ -85,12 +85,12 @@ class FoldedSteps:
     def has(self, step: int) -> bool:
         """Return whether this step is one of the ordinary ones that were reduced to a few numbers."""
         index = step - self.first_step
-        return 0 <= index < len(self.is_folded) and bool(self.is_folded[index])
+        return 0 <= index < len(self.is_compacted) and bool(self.is_compacted[index])
 
     def parts(self, length: int) -> Iterator[list[tuple[int, float | None, str | None]]]:
         """Yield lists with the number, loss and digest of each folded step, for `length` steps at a time."""
-        for start in range(0, len(self.is_folded), length):
-            index = start + np.flatnonzero(self.is_folded[start : start + length])
+        for start in range(0, len(self.is_compacted), length):
+            index = start + np.flatnonzero(self.is_compacted[start : start + length])
             losses = [loss if math.isfinite(loss) else None for loss in self.losses[index].tolist()]
             digests = [digest.decode() or None for digest in self.digests[index].tolist()]
             yield [*zip((index + self.first_step).tolist(), losses, digests, strict=True)]
@@ -104,7 +104,7 @@ class _Chunk(NamedTuple):
     last_step: int
 
 
-def fold(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], FoldedSteps]:
+def compact(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], CompactedSteps]:
     """Read a long run's event files for its report, and reduce each ordinary step to a few numbers to save memory.
 
     Returns the events to keep, in order of time, and those folded steps. `micro_batches` is the number in a usual step.
@@ -117,7 +117,7 @@ def fold(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], Folded
                 reader.add_chunk(path, offset, data)
         return reader.finish()
     except (KeyError, TypeError, ValueError, IndexError, OverflowError, OSError) as error:
-        raise Irregular from error
+        raise CannotCompact from error
 
 
 def _chunks_of(path: Path) -> Iterator[tuple[int, bytes]]:
@@ -210,7 +210,7 @@ class _Reader:
         """Enter commits in the rows at `index`, and mark a step as unusual if its commits disagree."""
         digests = np.array([commit.get("digest") or "" for commit in commits], "S")
         if index.min() < 0 or digests.itemsize > DIGEST_BYTES:
-            raise Irregular
+            raise CannotCompact
         codes = self._collectives
         columns = {
             "loss": np.array([commit.get("loss") for commit in commits], np.float64),
@@ -234,35 +234,35 @@ class _Reader:
         np.add.at(rows["batches"], index, hashes)
         self._num_rows = max(self._num_rows, int(index.max()) + 1)
 
-    def finish(self) -> tuple[list[Event], FoldedSteps]:
+    def finish(self) -> tuple[list[Event], CompactedSteps]:
         """Read the unusual steps again in full, and return all kept events and the summary of the other steps."""
         rows = self._rows[: self._num_rows]
         is_sampled = self._is_sampled(np.arange(self._first_step, self._first_step + len(rows)))
-        is_wanted = self._find_wanted(rows)
-        self._read_again(is_wanted & ~is_sampled)
-        is_folded = rows["is_committed"] & ~is_wanted & ~is_sampled
+        is_kept = self._steps_to_keep(rows)
+        self._read_again(is_kept & ~is_sampled)
+        is_compacted = rows["is_committed"] & ~is_kept & ~is_sampled
         commits = [event for event in self._events if event.get("kind") == Kind.STEP_COMMITTED]
-        counts = np.bincount(rows["collectives"][is_folded], minlength=len(self._collectives))
-        folded = FoldedSteps(
+        counts = np.bincount(rows["collectives"][is_compacted], minlength=len(self._collectives))
+        compacted = CompactedSteps(
             first_step=self._first_step,
-            is_folded=is_folded,
+            is_compacted=is_compacted,
             losses=rows["loss"],
             digests=rows["digest"],
-            count=int(is_folded.sum()),
-            micro_batches=int(rows["size"][is_folded].sum()),
-            rechecked=int(rows["rechecked"][is_folded].sum()),
+            count=int(is_compacted.sum()),
+            micro_batches=int(rows["size"][is_compacted].sum()),
+            rechecked=int(rows["rechecked"][is_compacted].sum()),
             collectives=+Counter({name: int(counts[code]) for name, code in self._collectives.items() if name}),
             energy_j=self._energy_j - sum(commit.get("energy_j") or 0.0 for commit in commits),
             energy_nominal_j=self._energy_nominal_j - sum(commit.get("energy_nominal_j") or 0.0 for commit in commits),
         )
-        return sorted(self._events, key=time_of), folded
+        return sorted(self._events, key=time_of), compacted
 
-    def _find_wanted(self, rows: NDArray[Any]) -> NDArray[np.bool_]:
+    def _steps_to_keep(self, rows: NDArray[Any]) -> NDArray[np.bool_]:
         """Return a mask of the steps that keep their events besides the sample: unusual ones, and those around them."""
         is_unusual = rows["is_unusual"].copy()
         for size in np.unique(rows["size"][rows["is_committed"]]):
             if size > 1 << 20:  # no step has so many micro-batches, so the file is damaged
-                raise Irregular
+                raise CannotCompact
             # A step is unusual unless it has each micro-batch exactly once.
             is_unusual |= (rows["size"] == size) & (rows["batches"] != np.uint64(_hash_of(tuple(range(size)))))
         faults = [as_mapping(event.get("more")) for event in self._events if event.get("kind") == Kind.FAULT]
@@ -276,26 +276,26 @@ class _Reader:
                 is_unusual[min(len(rows) - 1, np.searchsorted(latest_t, time_of(event)))] = True
             if event.get("kind") == Kind.WENT_BACK:  # these don't count, also if they were never repeated
                 is_unusual[max(0, event["to"] - self._first_step) : event["step"] - self._first_step + 1] = True
-        is_wanted = np.zeros(len(rows), np.bool_)
+        is_kept = np.zeros(len(rows), np.bool_)
         for index in np.flatnonzero(is_unusual):
-            is_wanted[max(0, index - AROUND_STEPS) : index + AROUND_STEPS + 1] = True
-        return is_wanted
+            is_kept[max(0, index - AROUND_STEPS) : index + AROUND_STEPS + 1] = True
+        return is_kept
 
-    def _read_again(self, is_wanted: NDArray[np.bool_]) -> None:
+    def _read_again(self, is_kept: NDArray[np.bool_]) -> None:
         """Read the commits and spans of the wanted steps from the files again, and keep them as events."""
 
-        def is_step_wanted(step: int) -> bool:
+        def is_step_kept(step: int) -> bool:
             index = step - self._first_step
-            return bool(is_wanted[index]) if 0 <= index < len(is_wanted) else not self._is_sampled(step)
+            return bool(is_kept[index]) if 0 <= index < len(is_kept) else not self._is_sampled(step)
 
         for chunk in self._chunks:
             start, stop = max(0, chunk.first_step - self._first_step), chunk.last_step - self._first_step + 1
-            if stop > len(is_wanted) or is_wanted[start:stop].any():
+            if stop > len(is_kept) or is_kept[start:stop].any():
                 with chunk.path.open("rb") as file:
                     file.seek(chunk.offset)
                     lines = [line for line in file.read(chunk.length).split(b"\n") if _BALLOT not in line]
                 details = ((_step_of_detail(event), event) for event in _parse([*filter(None, lines)]))
-                self._events += [event for step, event in details if step is not None and is_step_wanted(step)]
+                self._events += [event for step, event in details if step is not None and is_step_kept(step)]
 
 
 def _step_of_detail(event: Event) -> int | None:

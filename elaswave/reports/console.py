@@ -20,7 +20,7 @@ from rich.text import Text
 from elaswave.base.formatting import counted, duration
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.mttr_text import recovered_line, recovery_table
-from elaswave.reports.rate_meter import Pace
+from elaswave.reports.rate_meter import RateMeter
 from elaswave.reports.sinks import LoggingWorker
 from elaswave.reports.state import Line, RunState, RunStatus, Tone
 from elaswave.run.event_fields import UNSAVED
@@ -52,7 +52,7 @@ class PlainProgress:
     """A sink that prints progress on one worker of the job, by default to stderr: stdout belongs to the script."""
 
     def __init__(self, total_steps: int = 0, out: TextIO | None = None, samples_per_step: int = 0) -> None:
-        self._run = RunState(total_steps=total_steps, pace=Pace(samples_per_step))
+        self._run = RunState(total_steps=total_steps, rate_meter=RateMeter(samples_per_step))
         self._logging_worker = LoggingWorker()
         self._out = sys.stderr if out is None else out
         self._is_broken = False
@@ -166,7 +166,7 @@ def headline(run: RunState, bar_width: int, *, is_ongoing: bool = True) -> Table
         Text(run.step_text(), style="bold"),
         ProgressBar(total=max(run.total_steps, run.step, 1), completed=run.step, width=bar_width),
         Text("loss -" if run.loss is None else f"loss {run.loss:.4f}"),
-        Text(run.pace.rate_text()),
+        Text(run.rate_meter.rate_text()),
         Text(run.time_left_text() if is_ongoing else ""),
     )
     return row

@@ -33,7 +33,7 @@ from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time
 from elaswave.run.events import Kind
 
 if TYPE_CHECKING:  # it imports numpy
-    from elaswave.reports.compaction import FoldedSteps
+    from elaswave.reports.compaction import CompactedSteps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,7 +101,7 @@ class History:
     wrong: tuple[Wrong, ...] = ()
     went_back: tuple[WentBack, ...] = ()
     notes: tuple[Note, ...] = ()
-    folded: "FoldedSteps | None" = None  # of a long run: ordinary steps that `commits` and `spans` lack
+    compacted: "CompactedSteps | None" = None  # of a long run: ordinary steps that `commits` and `spans` lack
     skipped: int = 0  # number of invalid events
 
     def setting(self, section: str, key: str) -> Any:
@@ -134,7 +134,7 @@ class History:
     @cached_property
     def recovered_epochs(self) -> Sequence[int]:
         """The numbers of the views that workers have entered by a recovery, in ascending order."""
-        return sorted({report.epoch for report in self.recovered})
+        return sorted({event.epoch for event in self.recovered})
 
     @cached_property
     def dead_workers(self) -> frozenset[str]:
@@ -146,7 +146,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
 
     Without `config`, the settings come from the RUN event.
     """
-    facts: dict[type, list[Any]] = defaultdict(list)
+    parsed_by_class: dict[type, list[Any]] = defaultdict(list)
     joins_and_leaves: dict[tuple[str, str], RawEvent] = {}  # by kind and worker, how it joined and left
     slowdowns: dict[int, tuple[Slowdown, ...]] = {}
     run_event = {}
@@ -169,16 +169,18 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
             continue  # another worker has reported the same
         if reader := _READERS.get(kind):
             try:
-                fact = reader(event)
+                parsed = reader(event)
             except (KeyError, TypeError, ValueError, OverflowError):
                 skipped += 1
             else:
-                facts[type(fact)].append(fact)
-                if isinstance(fact, Wrong | WentBack):
-                    facts[Note].append(Note(t=fact.t, kind="wrong result", rank=None, text=fact.message))
-                elif isinstance(fact, Slow):
-                    facts[Note].append(Note(t=fact.t, kind="slow", rank=fact.target_rank, text=fact.message))
-    by_epoch = {view.epoch: view for view in reversed(facts[ViewChange])}  # the first report of each
+                parsed_by_class[type(parsed)].append(parsed)
+                if isinstance(parsed, Wrong | WentBack):
+                    parsed_by_class[Note].append(Note(t=parsed.t, kind="wrong result", rank=None, text=parsed.message))
+                elif isinstance(parsed, Slow):
+                    parsed_by_class[Note].append(
+                        Note(t=parsed.t, kind="slow", rank=parsed.target_rank, text=parsed.message)
+                    )
+    by_epoch = {view.epoch: view for view in reversed(parsed_by_class[ViewChange])}  # the first report of each
     views = [view for _, view in sorted(by_epoch.items())]
     settings = config or as_mapping(run_event.get("config"))
     last_step = as_integer(as_mapping(settings.get("training")).get("steps"))
@@ -189,22 +191,22 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         command=str(run_event.get("command") or ""),
         started_t=run.started_t,
         ended_t=ended_t,
-        members=_memberships(joins_and_leaves, views, facts[Commit], facts[Death], last_step),
+        members=_memberships(joins_and_leaves, views, parsed_by_class[Commit], parsed_by_class[Death], last_step),
         views=tuple(views),
-        commits=_valid_commits(facts[Commit], facts[Wrong], facts[WentBack]),
-        recovered=tuple(facts[Recovered]),
-        replanned=tuple(facts[Replanned]),
-        slow=tuple(facts[Slow]),
-        held_out=_valid_results(facts[HeldOut], facts[WentBack]),
+        commits=_valid_commits(parsed_by_class[Commit], parsed_by_class[Wrong], parsed_by_class[WentBack]),
+        recovered=tuple(parsed_by_class[Recovered]),
+        replanned=tuple(parsed_by_class[Replanned]),
+        slow=tuple(parsed_by_class[Slow]),
+        held_out=_valid_results(parsed_by_class[HeldOut], parsed_by_class[WentBack]),
         writers=frozenset(worker_id for _, worker_id in joins_and_leaves),
-        clocks=tuple(facts[ClocksApplied]),
-        faults=tuple(facts[RecordedFault]),
+        clocks=tuple(parsed_by_class[ClocksApplied]),
+        faults=tuple(parsed_by_class[RecordedFault]),
         slowdowns=slowdowns,
-        deaths=tuple(facts[Death]),
-        spans=tuple(sorted(facts[Span], key=lambda span: span.t0)),
-        wrong=tuple(facts[Wrong]),
-        went_back=tuple(facts[WentBack]),
-        notes=tuple(facts[Note]),
+        deaths=tuple(parsed_by_class[Death]),
+        spans=tuple(sorted(parsed_by_class[Span], key=lambda span: span.t0)),
+        wrong=tuple(parsed_by_class[Wrong]),
+        went_back=tuple(parsed_by_class[WentBack]),
+        notes=tuple(parsed_by_class[Note]),
         skipped=skipped,
     )
 
@@ -229,9 +231,9 @@ def _valid_commits(
     for event in (event for event in wrong if event.what == "weights" and event.cause == "processor"):
         of_step = [commit for commit in commits if commit.step == event.step]
         right_digest = next((commit.digest for commit in of_step if commit.worker_id != event.target_worker_id), None)
-        refuted = event.step, event.target_worker_id
+        corrupted = event.step, event.target_worker_id
         commits = [
-            replace(commit, digest=right_digest) if (commit.step, commit.worker_id) == refuted else commit
+            replace(commit, digest=right_digest) if (commit.step, commit.worker_id) == corrupted else commit
             for commit in commits
         ]
     return tuple(commits)

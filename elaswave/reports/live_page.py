@@ -54,7 +54,7 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
         _tiles(run, is_ongoing=state.is_ongoing),
         section("Ranks", "", _grid(run, now_t, ended=not state.is_ongoing)),
         section("Loss", "", curve(run.losses, tuple(run.recoveries), from_zero=False)),
-        section(f"{run.pace.unit.capitalize()} per second", "", curve(run.rates, (), from_zero=True)),
+        section(f"{run.rate_meter.unit.capitalize()} per second", "", curve(run.rates, (), from_zero=True)),
     ]
     if run.recoveries:
         last = el("p", recovery_line(run.recoveries[-1]), class_="note")
@@ -69,7 +69,7 @@ def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
     """Return the key figures at the top of the live page, such as step, loss, rate and goodput, as far as known."""
     of_loop = f"loop {run.loop} ends at" if run.loop else "of"
     step_remark = f"{of_loop} {run.total_steps:,}" if run.total_steps else ""
-    rate, _, unit = run.pace.rate_text().partition(" ")
+    rate, _, unit = run.rate_meter.rate_text().partition(" ")
     tiles = [("Step", f"{run.step:,}", step_remark)]
     if is_ongoing and (left_s := run.left_s) is not None:
         tiles.append(("Time left", time_left(left_s), "in this loop" if run.loop else ""))
@@ -86,35 +86,46 @@ def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
 
 def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
     """Draw a box for each rank, coloured by what its worker does; each pipeline stage begins a new row."""
-    slots = sorted(run.rank_states.values(), key=lambda slot: (slot.stage or 0, slot.rank))[:RANKS_MAX]
-    if not slots:
+    rank_states = sorted(run.rank_states.values(), key=lambda rank_state: (rank_state.stage or 0, rank_state.rank))[
+        :RANKS_MAX
+    ]
+    if not rank_states:
         return markup.empty("no worker has joined yet")
     across = int(WIDTH // (CELL + GAP))
     row_height = CELL / 2 + GAP
     cells = []
     row = 0
     column = 0
-    stage = slots[0].stage
-    for slot in slots:
-        if column == across or slot.stage != stage:
+    stage = rank_states[0].stage
+    for rank_state in rank_states:
+        if column == across or rank_state.stage != stage:
             row = row + 1
             column = 0
-            stage = slot.stage
+            stage = rank_state.stage
         cells.append(
-            _cell(run, slot, run.activity_of(slot, now_t, ended=ended), column * (CELL + GAP), row * row_height)
+            _cell(
+                run,
+                rank_state,
+                run.activity_of(rank_state, now_t, ended=ended),
+                column * (CELL + GAP),
+                row * row_height,
+            )
         )
         column += 1
     return figure((row + 1) * row_height, *cells)
 
 
-def _cell(run: LiveRun, slot: RankState, state: str, x: float, y: float) -> Markup:
+def _cell(run: LiveRun, rank_state: RankState, state: str, x: float, y: float) -> Markup:
     """Draw one rank's box at (`x`, `y`), with details in its tooltip; `state` is a result of `activity_of`."""
     css_class = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
-    summary = f"rank {slot.rank}: {run.describe_activity(slot, state)}; step {slot.step}, {duration(slot.step_s)}"
-    summary += f"; layers {ranges_text(slot.layers) or 'all'}; pid {slot.pid}"
-    title = el("title", f"{summary}; {slot.remark}" if slot.remark else summary)
+    summary = (
+        f"rank {rank_state.rank}: {run.describe_activity(rank_state, state)}; "
+        f"step {rank_state.step}, {duration(rank_state.step_s)}"
+    )
+    summary += f"; layers {ranges_text(rank_state.layers) or 'all'}; pid {rank_state.pid}"
+    title = el("title", f"{summary}; {rank_state.remark}" if rank_state.remark else summary)
     box = el("rect", title, x=x, y=y, width=CELL, height=CELL / 2, rx=5, class_=f"rank {css_class}".strip())
-    return join([box, el("text", f"{slot.rank}", x=x + CELL / 2, y=y + CELL / 4 + 4, class_="in-rank")])
+    return join([box, el("text", f"{rank_state.rank}", x=x + CELL / 2, y=y + CELL / 4 + 4, class_="in-rank")])
 
 
 def curve(points: Sequence[tuple[float, float]], recoveries: Sequence[MeasuredRecovery], *, from_zero: bool) -> Markup:

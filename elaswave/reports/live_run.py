@@ -17,7 +17,7 @@ CHANGES_PER_MEMBER = 40
 COMMITS_PER_MEMBER = 20
 MEMBERS_MIN = 8
 """A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
-PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
+WAIT_STEPS_MAX = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
 # A tuple and not a set, as a damaged event's kind may be unhashable.
 _IRRELEVANT_KINDS = (
     Kind.STEP_COMMITTED,
@@ -64,32 +64,36 @@ class LiveRun(RunState):
             self._changes.append(event)
         if kind == Kind.RECOVERY and event.get("lost") and isinstance(epoch, int):
             self.awaited_survivors.setdefault(epoch, set()).add(worker_id)
-            self._wait_until_step = self.step + 1 + PATIENCE_STEPS  # counted from the interrupted step
+            self._wait_until_step = self.step + 1 + WAIT_STEPS_MAX  # counted from the interrupted step
         return []
 
     def _measure_completed(self, worker_id: str) -> list[MeasuredRecovery]:
         """Note a worker's commit, and measure and return the recoveries that are complete.
 
-        A recovery is complete once all survivors that train have committed a step, or `PATIENCE_STEPS` have passed.
+        A recovery is complete once all survivors that train have committed a step, or `WAIT_STEPS_MAX` have passed.
         """
-        others = {slot.worker_id for slot in self.rank_states.values() if slot.is_training} - {worker_id}
+        other_workers = {rank_state.worker_id for rank_state in self.rank_states.values() if rank_state.is_training} - {
+            worker_id
+        }
         for awaited in self.awaited_survivors.values():
-            awaited &= others
+            awaited &= other_workers
         overdue = self.step > self._wait_until_step
-        done = [epoch for epoch, awaited in self.awaited_survivors.items() if overdue or not awaited]
-        if not done:
+        completed_epochs = [epoch for epoch, awaited in self.awaited_survivors.items() if overdue or not awaited]
+        if not completed_epochs:
             return []
-        members = max(MEMBERS_MIN, len(self.ranks))
-        newest = [
-            *list(self._changes)[-members * CHANGES_PER_MEMBER :],
-            *list(self._commits)[-members * COMMITS_PER_MEMBER :],
+        num_members = max(MEMBERS_MIN, len(self.ranks))
+        newest_events = [
+            *list(self._changes)[-num_members * CHANGES_PER_MEMBER :],
+            *list(self._commits)[-num_members * COMMITS_PER_MEMBER :],
         ]
         measured = {
-            recovery.epoch: recovery for recovery in recoveries(build_history(newest)) if recovery.mttr_s is not None
+            recovery.epoch: recovery
+            for recovery in recoveries(build_history(newest_events))
+            if recovery.mttr_s is not None
         }
-        for epoch in done:
+        for epoch in completed_epochs:
             del self.awaited_survivors[epoch]
-        completed = [measured[epoch] for epoch in done if epoch in measured]
+        completed = [measured[epoch] for epoch in completed_epochs if epoch in measured]
         self.recoveries.extend(completed)
         self.mttrs_s.extend(recovery.mttr_s or 0.0 for recovery in completed)
         return completed

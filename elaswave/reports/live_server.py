@@ -15,7 +15,7 @@ from elaswave.reports.live_run import LiveRun
 from elaswave.reports.prometheus import metrics_text
 from elaswave.reports.runs import is_over
 from elaswave.run.event_files import Follower
-from elaswave.run.event_sampling import skim
+from elaswave.run.event_sampling import sample_events
 
 REQUESTS_MAX = 32  # answered at once; others are turned away
 REQUEST_TIMEOUT_S = 10.0
@@ -43,7 +43,7 @@ class RunPages:
         now_t = self._clock.wall()
         if now_t - self._read_t > IDLE_S:
             self._open(self._follower.run_folder)
-            self._run.observe_all(skim(self._follower))
+            self._run.observe_all(sample_events(self._follower))
         self._run.observe_all(self._follower.stream())
         self._read_t = now_t
 
@@ -79,7 +79,7 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
         "total_steps": run.total_steps,
         "loss": run.loss,
         "tokens_per_s": run.tokens_per_s,
-        "steps_per_s": run.pace.steps_per_s,
+        "steps_per_s": run.rate_meter.steps_per_s,
         "left_s": run.left_s if state.is_ongoing else None,
         "view": run.epoch,
         "paused": run.paused,
@@ -88,12 +88,12 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
         "goodput": run.goodput,
         "mttrs_s": run.mttrs_s,
         "ranks": {
-            str(slot.rank): {
-                "state": run.activity_of(slot, now_t, ended=not state.is_ongoing),
-                "step": slot.step,
-                "pid": slot.pid,
+            str(rank_state.rank): {
+                "state": run.activity_of(rank_state, now_t, ended=not state.is_ongoing),
+                "step": rank_state.step,
+                "pid": rank_state.pid,
             }
-            for slot in run.rank_states.values()
+            for rank_state in run.rank_states.values()
         },
     }
 

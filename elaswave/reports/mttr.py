@@ -39,7 +39,7 @@ class PlannedChange:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Healing:
+class Repair:
     """State that was found damaged, and restored from intact copies by the same members."""
 
     t: float
@@ -91,51 +91,51 @@ class _Failure(NamedTuple):
     cause: str
 
 
-def changes(history: History) -> tuple[PlannedChange, ...]:
+def planned_changes(history: History) -> tuple[PlannedChange, ...]:
     """Return the planned changes of membership: those after the first view in which no worker was lost."""
     result = []
-    for epoch, group in sorted(_entries_by_epoch(history.recovered).items())[1:]:
-        if any(recovered.lost for recovered in group):
+    for epoch, recovery_events in sorted(_entries_by_epoch(history.recovered).items())[1:]:
+        if any(recovered.lost for recovered in recovery_events):
             continue
-        members = [report for report in group if _was_member(history, report)] or group
+        members = [event for event in recovery_events if _was_member(history, event)] or recovery_events
         view = history.view_at(epoch)
         result.append(
             PlannedChange(
-                t=min(report.t for report in group),
+                t=min(event.t for event in recovery_events),
                 epoch=epoch,
-                step=max(report.step for report in members),
+                step=max(event.step for event in members),
                 cause=(view.reason if view else "") or members[0].cause,
-                members=len(view.members) if view else len(group),
+                members=len(view.members) if view else len(recovery_events),
                 stall_s=_stall_s(history, members),
-                bytes_moved=sum(report.bytes_moved for report in group),
-                plan=next((report.plan for report in members if report.plan), ""),
+                bytes_moved=sum(event.bytes_moved for event in recovery_events),
+                plan=next((event.plan for event in members if event.plan), ""),
             )
         )
     return tuple(result)
 
 
-def healings(history: History) -> tuple[Healing, ...]:
+def repairs(history: History) -> tuple[Repair, ...]:
     """Return the repairs of corrupted state, which are further recoveries within a view."""
     result = []
     # A view's first recovery only enters that view.
-    repairs = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
-    for group in repairs:
-        if group[0].cause == FOR_STRAGGLER:
+    later_rounds = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
+    for recovery_events in later_rounds:
+        if recovery_events[0].cause == FOR_STRAGGLER:
             continue
-        start = min(report.t - sum(report.phases_s.values()) for report in group)
-        end = max(report.t for report in group)
+        start = min(event.t - sum(event.phases_s.values()) for event in recovery_events)
+        end = max(event.t for event in recovery_events)
         notes = [note for note in history.notes if note.kind == "damage" and start <= note.t <= end]
         result.append(
-            Healing(
-                t=min(report.t for report in group),
-                epoch=group[0].epoch,
-                step=group[0].step,
-                cause=group[0].cause,
+            Repair(
+                t=min(event.t for event in recovery_events),
+                epoch=recovery_events[0].epoch,
+                step=recovery_events[0].step,
+                cause=recovery_events[0].cause,
                 found=tuple(sorted({f"rank {note.rank}: {note.text}" for note in notes})),
-                stall_s=_stall_s(history, group),
-                recomputed=sum(report.recomputed for report in group),
-                recomputed_share=max(report.recomputed_share for report in group),
-                bytes_moved=sum(report.bytes_moved for report in group),
+                stall_s=_stall_s(history, recovery_events),
+                recomputed=sum(event.recomputed for event in recovery_events),
+                recomputed_share=max(event.recomputed_share for event in recovery_events),
+                bytes_moved=sum(event.bytes_moved for event in recovery_events),
             )
         )
     return tuple(result)
@@ -147,18 +147,18 @@ def _stall_s(history: History, members: Sequence[Recovered]) -> float | None:
     That is the time between the member's commits around the recovery, minus a healthy step.
     """
     gaps = []
-    for report in members:
-        commits = history.commits_by_worker.get(report.worker_id, ())
-        index = bisect_right(commits, report.t, key=lambda commit: commit.t)
-        step_s = _healthy_step_s(history, commits, report.t)
+    for event in members:
+        commits = history.commits_by_worker.get(event.worker_id, ())
+        index = bisect_right(commits, event.t, key=lambda commit: commit.t)
+        step_s = _healthy_step_s(history, commits, event.t)
         if 0 < index < len(commits) and step_s is not None:
             gaps.append(max(0.0, commits[index].t - commits[index - 1].t - step_s))
     return max(gaps, default=None)
 
 
-def _was_member(history: History, report: Recovered) -> bool:
+def _was_member(history: History, event: Recovered) -> bool:
     """Return whether the worker of a recovery's event was in an earlier view, and so is a survivor and not new."""
-    return history.first_epochs.get(report.worker_id, report.epoch) < report.epoch
+    return history.first_epochs.get(event.worker_id, event.epoch) < event.epoch
 
 
 def _entries_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
@@ -171,15 +171,15 @@ def _rounds_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[list[Reco
 
     Later rounds have repaired damage, or moved layers because of a straggler.
     """
-    groups: dict[int, list[list[Recovered]]] = {}
-    seen: dict[tuple[int, str], int] = {}
-    for report in recovered:
-        number = seen.get((report.epoch, report.worker_id), -1) + 1
-        seen[report.epoch, report.worker_id] = number
-        rounds = groups.setdefault(report.epoch, [])
+    events_by_epoch: dict[int, list[list[Recovered]]] = {}
+    last_round: dict[tuple[int, str], int] = {}
+    for event in recovered:
+        number = last_round.get((event.epoch, event.worker_id), -1) + 1
+        last_round[event.epoch, event.worker_id] = number
+        rounds = events_by_epoch.setdefault(event.epoch, [])
         rounds.extend([] for _ in range(number + 1 - len(rounds)))
-        rounds[number].append(report)
-    return groups
+        rounds[number].append(event)
+    return events_by_epoch
 
 
 def _healthy_step_s(history: History, commits: Sequence[Commit], before_t: float) -> float | None:
@@ -200,51 +200,60 @@ def _healthy_step_s(history: History, commits: Sequence[Commit], before_t: float
 
 def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
     """Measure each recovery in which workers were lost, in order of views."""
-    groups = {
-        epoch: group
-        for epoch, group in _entries_by_epoch(history.recovered).items()
-        if any(report.lost for report in group)
+    events_by_epoch = {
+        epoch: recovery_events
+        for epoch, recovery_events in _entries_by_epoch(history.recovered).items()
+        if any(event.lost for event in recovery_events)
     }
-    phases_of = grouped((span.worker_id, span) for span in history.spans if span.name in PHASES)
-    return tuple(_recovery(history, epoch, group, phases_of) for epoch, group in sorted(groups.items()))
+    phase_spans = grouped((span.worker_id, span) for span in history.spans if span.name in PHASES)
+    return tuple(
+        _measure_recovery(history, epoch, recovery_events, phase_spans)
+        for epoch, recovery_events in sorted(events_by_epoch.items())
+    )
 
 
-def _recovery(history: History, epoch: int, group: Sequence[Recovered], phases_of: Phases) -> MeasuredRecovery:
+def _measure_recovery(
+    history: History, epoch: int, recovery_events: Sequence[Recovered], phase_spans: Phases
+) -> MeasuredRecovery:
     """Measure the recovery into view `epoch`, from the fault to the next commit of its slowest survivor.
 
-    `group` has the event with which each worker entered the view. Phases are by worker id.
+    `recovery_events` has the event with which each worker entered the view. Phases are by worker id.
     """
     lost = _lost_workers(history, epoch)
-    lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
-    failure_reports = [report for report in group if report.lost]
-    survivors = [report for report in failure_reports if _was_member(history, report)] or failure_reports
-    phases = {report.worker_id: phases_of.get(report.worker_id, ()) for report in group}
-    failures = _failures(history, lost_ranks, lost, until_t=min(report.t for report in survivors))
+    lost_ranks = tuple(
+        sorted({rank for event in recovery_events for rank in event.lost} | {member.rank for member in lost})
+    )
+    failure_events = [event for event in recovery_events if event.lost]
+    survivors = [event for event in failure_events if _was_member(history, event)] or failure_events
+    phases = {event.worker_id: phase_spans.get(event.worker_id, ()) for event in recovery_events}
+    failures = _failures(history, lost_ranks, lost, until_t=min(event.t for event in survivors))
     fault_t, source, _ = min(failures) if failures else _first_phase(survivors, phases)
     cause = ", ".join(sorted({failure.cause for failure in failures} - {""}))
-    next_t = {
-        report.worker_id: _next_commit_t(history.commits_by_worker.get(report.worker_id, ()), report, fault_t)
-        for report in group
+    next_commit_t = {
+        event.worker_id: _next_commit_t(history.commits_by_worker.get(event.worker_id, ()), event, fault_t)
+        for event in recovery_events
     }
     # A worker that died before its next commit can't be the slowest. Nor can a new one, which may still catch up
     # while the others train, unless no other is left.
     alive = [
-        report for report in group if next_t[report.worker_id] < _NEVER or report.worker_id not in history.dead_workers
+        event
+        for event in recovery_events
+        if next_commit_t[event.worker_id] < _NEVER or event.worker_id not in history.dead_workers
     ]
-    trained = [report for report in alive if _has_trained(history.commits_by_worker.get(report.worker_id, ()), report)]
-    slowest = max(trained or alive or survivors, key=lambda report: next_t[report.worker_id])
-    end_t = next_t[slowest.worker_id]
+    trained = [event for event in alive if _has_trained(history.commits_by_worker.get(event.worker_id, ()), event)]
+    slowest = max(trained or alive or survivors, key=lambda event: next_commit_t[event.worker_id])
+    end_t = next_commit_t[slowest.worker_id]
     committed_t = None if end_t == _NEVER else end_t
     phases_s, redo_s = _split_into_phases(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
     mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
     step_s = _healthy_step_s(history, history.commits_by_worker.get(slowest.worker_id, ()), fault_t or slowest.t)
-    start = bisect_right(history.recovered, slowest.t, key=lambda report: report.t)
-    stop = bisect_left(history.recovered, end_t, key=lambda report: report.t)
-    later = [report.epoch for report in history.recovered[start:stop] if report.lost and report.epoch > epoch]
+    start = bisect_right(history.recovered, slowest.t, key=lambda event: event.t)
+    stop = bisect_left(history.recovered, end_t, key=lambda event: event.t)
+    later = [event.epoch for event in history.recovered[start:stop] if event.lost and event.epoch > epoch]
     return MeasuredRecovery(
         epoch=epoch,
-        step=min(report.step for report in survivors),
-        cause=cause or next((report.cause for report in failure_reports if report.cause), "lost"),
+        step=min(event.step for event in survivors),
+        cause=cause or next((event.cause for event in failure_events if event.cause), "lost"),
         lost_ranks=lost_ranks,
         lost_workers=tuple(member.worker_id for member in lost),
         fault_t=fault_t,
@@ -255,10 +264,10 @@ def _recovery(history: History, epoch: int, group: Sequence[Recovered], phases_o
         redo_s=redo_s,
         mttr_s=mttr_s,
         stall_s=None if mttr_s is None or step_s is None else mttr_s - step_s,
-        recomputed=sum(report.recomputed for report in group),
-        recomputed_share=max(report.recomputed_share for report in group),
-        bytes_moved=sum(report.bytes_moved for report in group),
-        plan=next((report.plan for report in failure_reports if report.plan), ""),
+        recomputed=sum(event.recomputed for event in recovery_events),
+        recomputed_share=max(event.recomputed_share for event in recovery_events),
+        bytes_moved=sum(event.bytes_moved for event in recovery_events),
+        plan=next((event.plan for event in failure_events if event.plan), ""),
         superseded_by=min(later, default=None),
     )
 
@@ -312,12 +321,12 @@ def _fatal_fault(
     fatal = None
     for fault in faults[: bisect_right(faults, until_t, key=lambda fault: fault.t)]:
         is_victim = fault.rank == rank and (None in (pid, fault.pid) or fault.pid == pid)
-        healed = fault.more.get("what")
-        if healed == "term" and is_victim:  # the notice has run out, and ends in SIGKILL
+        ended_kind = fault.more.get("what")
+        if ended_kind == "term" and is_victim:  # the notice has run out, and ends in SIGKILL
             fatal = replace(fault, what="term")
         elif fault.what == "heal":
             # the `heal` events of earlier releases name no victim
-            if fatal and fatal.what == healed and fault.t < lost_t and (is_victim or fault.rank is None):
+            if fatal and fatal.what == ended_kind and fault.t < lost_t and (is_victim or fault.rank is None):
                 fatal = None
         elif is_victim and fault.what not in HARMLESS_FAULTS:
             fatal = fault
@@ -346,21 +355,21 @@ def _silence_start_t(history: History, worker_id: str) -> float | None:
 
 def _first_phase(survivors: Sequence[Recovered], phases: Phases) -> tuple[float | None, str, str]:
     """Return when the first survivor began to recover, in the form of a `_Failure` of which nothing else is known."""
-    epochs = {report.epoch for report in survivors}
-    starts = [span.t0 for report in survivors for span in phases[report.worker_id] if span.epoch in epochs]
+    epochs = {event.epoch for event in survivors}
+    starts = [span.t0 for event in survivors for span in phases[event.worker_id] if span.epoch in epochs]
     return (min(starts), "phase", "") if starts else (None, "unknown", "")
 
 
-def _has_trained(commits: Sequence[Commit], report: Recovered) -> bool:
-    """Return whether a worker with these commits had committed a step before its recovery `report`."""
-    return bool(commits) and commits[0].t <= report.t
+def _has_trained(commits: Sequence[Commit], event: Recovered) -> bool:
+    """Return whether a worker with these commits had committed a step before its recovery `event`."""
+    return bool(commits) and commits[0].t <= event.t
 
 
-def _next_commit_t(commits: Sequence[Commit], report: Recovered, fault_t: float | None) -> float:
-    """Return when a worker first committed a new step after the fault and its recovery `report`; infinity if never."""
+def _next_commit_t(commits: Sequence[Commit], event: Recovered, fault_t: float | None) -> float:
+    """Return when a worker first committed a new step after the fault and its recovery `event`; infinity if never."""
     start = 0 if fault_t is None else bisect_right(commits, fault_t, key=lambda commit: commit.t)
     return next(
-        (commit.t for commit in commits[start:] if commit.epoch >= report.epoch and commit.step > report.step), _NEVER
+        (commit.t for commit in commits[start:] if commit.epoch >= event.epoch and commit.step > event.step), _NEVER
     )
 
 

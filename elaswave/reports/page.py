@@ -12,7 +12,7 @@ from elaswave.reports.held_out import accuracy_text, by_set, held_out_summary, l
 from elaswave.reports.history import config_toml, faults_toml
 from elaswave.reports.live_page import curve
 from elaswave.reports.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
-from elaswave.reports.mttr import Healing, MeasuredRecovery
+from elaswave.reports.mttr import MeasuredRecovery, Repair
 from elaswave.reports.mttr_text import PART_TITLES
 from elaswave.reports.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.reports.script_run import ScriptRun
@@ -43,8 +43,8 @@ def page(report: RunReport) -> str:
     sections = [_header(report), _tiles(report), _periods(report), _loss(report), _held_out(report), _members(report)]
     if report.recoveries:
         sections += [_recoveries(report), *_steps_around(report)]
-    if report.healings:
-        sections.append(_healings(report))
+    if report.repairs:
+        sections.append(_repairs(report))
     if report.changes:
         sections.append(_changes(report))
     origin = "Made from the events in this folder. "
@@ -262,26 +262,26 @@ def _steps_around(report: RunReport) -> list[Markup]:
     return [section("Steps around a recovery", note, charts.TIMELINE_LEGEND, *pieces)] if pieces else []
 
 
-def _recomputed_text(recovery: MeasuredRecovery | Healing) -> str:
+def _recomputed_text(recovery: MeasuredRecovery | Repair) -> str:
     if not (recovery.recomputed or recovery.recomputed_share):  # a script's own loop doesn't record these
         return "-"
     return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
 
 
-def _healings(report: RunReport) -> Markup:
+def _repairs(report: RunReport) -> Markup:
     """Return the section that lists each repair of corrupted state from snapshots."""
     start_t = report.history.started_t
     rows = []
-    for healing in report.healings[:ROWS_MAX]:
-        stall = milliseconds(healing.stall_s)
-        damaged = "; ".join(healing.found) or "-"
+    for repair in report.repairs[:ROWS_MAX]:
+        stall = milliseconds(repair.stall_s)
+        damaged = "; ".join(repair.found) or "-"
         rows.append(
             [
-                f"{healing.t - start_t:.2f} s",
-                str(healing.step + 1),
-                healing.cause,
+                f"{repair.t - start_t:.2f} s",
+                str(repair.step + 1),
+                repair.cause,
                 stall,
-                _recomputed_text(healing),
+                _recomputed_text(repair),
                 damaged,
             ]
         )

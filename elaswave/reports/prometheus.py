@@ -48,10 +48,10 @@ def _counters(run: LiveRun) -> list[tuple[str, str, int]]:
 
 def _gauges(run: LiveRun, *, over: bool) -> list[tuple[str, str, float | None]]:
     """Return the name, help text and present value of each gauge; the value is None if it isn't known."""
-    copied = sum(run.rank_states[rank].copied_bytes for rank in run.ranks)
-    most = max((slot.device_bytes for slot in run.members if slot.device), default=None)
-    totals = [slot.device_total for slot in run.members if slot.device_total]
-    busy = [slot.device_busy for slot in run.members if slot.device_busy is not None]
+    snapshot_bytes = sum(run.rank_states[rank].copied_bytes for rank in run.ranks)
+    peak_bytes = max((rank_state.device_bytes for rank_state in run.members if rank_state.device), default=None)
+    totals = [rank_state.device_total for rank_state in run.members if rank_state.device_total]
+    busy = [rank_state.device_busy for rank_state in run.members if rank_state.device_busy is not None]
     return [
         ("members", "Workers of the newest view that train.", run.num_training),
         ("view_epoch", "Number of the newest view.", run.epoch),
@@ -59,11 +59,11 @@ def _gauges(run: LiveRun, *, over: bool) -> list[tuple[str, str, float | None]]:
         ("spares", "Spares that are ready.", 0 if over else run.num_spares),
         ("loss", "Loss of the newest step.", run.loss),
         ("tokens_per_second", "Tokens per second over the last steps.", run.tokens_per_s),
-        ("steps_per_second", "Steps per second over the last seconds.", run.pace.steps_per_s),
+        ("steps_per_second", "Steps per second over the last seconds.", run.rate_meter.steps_per_s),
         ("step_seconds", "Usual step time.", run.step_s),
         ("goodput_ratio", "Share of the time since the first step that no failure or join has cost.", run.goodput),
-        ("copied_bytes", "Bytes sent to neighbours for snapshots of the newest step.", copied),
-        ("device_bytes", "Highest peak memory of any worker's accelerator.", most),
+        ("copied_bytes", "Bytes sent to neighbours for snapshots of the newest step.", snapshot_bytes),
+        ("device_bytes", "Highest peak memory of any worker's accelerator.", peak_bytes),
         ("device_total_bytes", "Memory of the smallest accelerator of a worker.", min(totals, default=None)),
         ("device_busy_ratio", "Mean utilization of the accelerators.", fmean(busy) / 100 if busy else None),
         ("checkpoint_step", "Step of the newest checkpoint on disk.", run.checkpoint_step),

@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 RATE_STEPS = 8  # number of recent steps over which the rate of tokens, and that of the curves, is measured
 USUAL_STEPS = 50  # number of recent steps whose median is the usual time of a step
-MARK_INTERVAL_S = 1.0
-MARKS_MAX = 20  # the rate of steps is measured over so many such intervals, so that the time left is steady
+SPACING_S = 1.0
+SPACED_STEPS_MAX = 20  # the rate of steps is measured over so many such intervals, so that the time left is steady
 
 
-class Point(NamedTuple):
+class StepRecord(NamedTuple):
     t: float
     step: int
     epoch: int = 0
@@ -23,55 +23,55 @@ class Point(NamedTuple):
 
 
 @dataclass(slots=True)
-class Pace:
+class RateMeter:
     """Measures a run's rates and goodput from the first commit of each step; of a long run, perhaps of some only."""
 
     samples_per_step: int = 0  # 0 if it isn't known
     _most_tokens: int = 0  # of any step
     # the last steps, all of one view
-    _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
-    # steps at least `MARK_INTERVAL_S` apart
-    _marks: deque[Point] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
+    _recent: deque[StepRecord] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
+    # steps at least `SPACING_S` apart
+    _spaced_steps: deque[StepRecord] = field(default_factory=lambda: deque(maxlen=SPACED_STEPS_MAX))
     # between recent steps, apart for those that were slowed down
     _intervals_s: dict[bool, deque[float]] = field(
         default_factory=lambda: {is_slowed: deque(maxlen=USUAL_STEPS) for is_slowed in (False, True)}
     )
-    _newest: Point | None = None
+    _newest: StepRecord | None = None
     _first_t: float = 0.0
-    _furthest: Point | None = None
+    _furthest: StepRecord | None = None
     _lost_s: float = 0.0
 
-    def note_step(self, point: Point) -> None:
+    def note_step(self, record: StepRecord) -> None:
         """Update the rates with a committed step, and count the time that a change of view has cost."""
-        self._most_tokens = max(self._most_tokens, point.tokens)
-        self._note_for_rates(point)
+        self._most_tokens = max(self._most_tokens, record.tokens)
+        self._note_for_rates(record)
         furthest = self._furthest
         if furthest is None:
-            self._first_t = point.t
-        elif point.step <= furthest.step:
+            self._first_t = record.t
+        elif record.step <= furthest.step:
             return  # repeated after going back: the step that gets further accounts for the time
-        elif point.epoch == furthest.epoch:
-            self._intervals_s[point.is_slowed].append((point.t - furthest.t) / (point.step - furthest.step))
+        elif record.epoch == furthest.epoch:
+            self._intervals_s[record.is_slowed].append((record.t - furthest.t) / (record.step - furthest.step))
         else:
-            usual_s = median(self._intervals_s[point.is_slowed] or self._intervals_s[not point.is_slowed] or [0.0])
-            self._lost_s += max(0.0, point.t - furthest.t - (point.step - furthest.step) * usual_s)
-        self._furthest = point
+            usual_s = median(self._intervals_s[record.is_slowed] or self._intervals_s[not record.is_slowed] or [0.0])
+            self._lost_s += max(0.0, record.t - furthest.t - (record.step - furthest.step) * usual_s)
+        self._furthest = record
 
-    def _note_for_rates(self, point: Point) -> None:
+    def _note_for_rates(self, record: StepRecord) -> None:
         """Add a committed step to the recent ones from which the rates are measured.
 
         A view's rates hold until a later view has two steps, so that a change of members leaves no gap in them.
         """
-        previous, self._newest = self._newest, point
-        if previous is None or previous.epoch != point.epoch:
+        previous, self._newest = self._newest, record
+        if previous is None or previous.epoch != record.epoch:
             return
         if not self._recent or self._recent[-1] is not previous:  # a new view: begin anew
-            for points in (self._recent, self._marks):
-                points.clear()
-                points.append(previous)
-        self._recent.append(point)
-        if point.t - self._marks[-1].t >= MARK_INTERVAL_S:
-            self._marks.append(point)
+            for records in (self._recent, self._spaced_steps):
+                records.clear()
+                records.append(previous)
+        self._recent.append(record)
+        if record.t - self._spaced_steps[-1].t >= SPACING_S:
+            self._spaced_steps.append(record)
 
     @property
     def goodput(self) -> float | None:
@@ -86,13 +86,13 @@ class Pace:
         if not self._recent or not self._recent[-1].tokens:
             return None
         seconds = self._recent[-1].t - self._recent[0].t
-        tokens = sum(point.tokens * (point.step - before.step) for before, point in pairwise(self._recent))
+        tokens = sum(record.tokens * (record.step - before.step) for before, record in pairwise(self._recent))
         return tokens / seconds if seconds > 0 else None
 
     @property
     def steps_per_s(self) -> float | None:
         """Steps per second, over a longer time than `recent_rate`; None until two steps have had the same workers."""
-        return _steps_per_s(self._marks[0], self._recent[-1]) if self._recent else None
+        return _steps_per_s(self._spaced_steps[0], self._recent[-1]) if self._recent else None
 
     @property
     def recent_rate(self) -> float | None:
@@ -113,7 +113,7 @@ class Pace:
         return "" if (steps_per_s := self.steps_per_s) is None else steps_rate_text(steps_per_s)
 
 
-def _steps_per_s(first: Point, last: Point) -> float | None:
+def _steps_per_s(first: StepRecord, last: StepRecord) -> float | None:
     return (last.step - first.step) / (last.t - first.t) if last.t > first.t and last.step > first.step else None
 
 
@@ -126,11 +126,11 @@ def steps_rate_text(steps_per_s: float) -> str:
     return f"{steps_per_s:,.1f} steps/s" if steps_per_s >= 1 else f"{1 / steps_per_s:,.1f} s/step"
 
 
-def downsample(points: Sequence[tuple[float, float]], most: int = 1200) -> list[tuple[float, float]]:
-    """Return at most `most` points that still show every peak: the lowest and highest of each stretch."""
-    if len(points) <= most:
+def downsample(points: Sequence[tuple[float, float]], points_max: int = 1200) -> list[tuple[float, float]]:
+    """Return at most `points_max` points that still show every peak: the lowest and highest of each stretch."""
+    if len(points) <= points_max:
         return list(points)
-    size = math.ceil(2 * len(points) / most)
+    size = math.ceil(2 * len(points) / points_max)
     kept: list[tuple[float, float]] = []
     for start in range(0, len(points), size):
         stretch = points[start : start + size]

@@ -44,13 +44,13 @@ def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History
     micro_batches = micro_batches_per_step(config)
     with suppress(OSError):  # a spare's file has just got its final name
         if micro_batches is not None and sum(path.stat().st_size for path in paths) > bytes_min:
-            from elaswave.reports.compaction import Irregular, fold
+            from elaswave.reports.compaction import CannotCompact, compact
 
-            with suppress(Irregular):
-                events, folded = fold(paths, micro_batches)
+            with suppress(CannotCompact):
+                events, compacted = compact(paths, micro_batches)
                 history = build_history(events, config)
-                history.run.rechecked += folded.rechecked
-                return replace(history, folded=folded)
+                history.run.rechecked += compacted.rechecked
+                return replace(history, compacted=compacted)
     return read_history(run_folder)
 
 

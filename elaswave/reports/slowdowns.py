@@ -37,10 +37,10 @@ class InjectedSlowdowns:
             self._lasting.remove(hog)
             self._ended.append(hog)
 
-    def end_step(self, step: int, slots: Mapping[int, RankState]) -> tuple[Slowdown, ...]:
-        """Return what has slowed down the step that was just committed; `slots` has the state of each rank."""
-        self._lasting = [fault for fault in self._lasting if _applies(fault, step, slots)]
-        faults = [*self._lasting, *(fault for fault in self._ended if _applies(fault, step, slots))]
+    def end_step(self, step: int, rank_states: Mapping[int, RankState]) -> tuple[Slowdown, ...]:
+        """Return what has slowed down the step that was just committed; `rank_states` has the state of each rank."""
+        self._lasting = [fault for fault in self._lasting if _applies(fault, step, rank_states)]
+        faults = [*self._lasting, *(fault for fault in self._ended if _applies(fault, step, rank_states))]
         self._ended.clear()
         return tuple(sorted({Slowdown(fault.target_rank or 0, _text(fault)) for fault in faults}))
 
@@ -51,10 +51,10 @@ def _heals(heal: FaultInjected, fault: FaultInjected) -> bool:
     return is_same_kind and heal.target_pid in (None, fault.target_pid)
 
 
-def _applies(fault: FaultInjected, step: int, slots: Mapping[int, RankState]) -> bool:
+def _applies(fault: FaultInjected, step: int, rank_states: Mapping[int, RankState]) -> bool:
     """Return whether a fault still has an effect. Busy processes outlive their victim, and the others end with it."""
-    slot = None if fault.target_rank is None else slots.get(fault.target_rank)
-    has_victim = slot is not None and slot.is_member and slot.pid == fault.target_pid
+    rank_state = None if fault.target_rank is None else rank_states.get(fault.target_rank)
+    has_victim = rank_state is not None and rank_state.is_member and rank_state.pid == fault.target_pid
     last_step = as_mapping(fault.more).get("until", ENDLESS) if fault.what == "slow" else ENDLESS
     return fault.what == "hog" or (has_victim and step <= last_step)
 

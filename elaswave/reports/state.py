@@ -12,7 +12,7 @@ from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
 from elaswave.reports.held_out import held_out_line
 from elaswave.reports.ranks import Agent, RankState
-from elaswave.reports.rate_meter import USUAL_STEPS, Pace, Point, downsample
+from elaswave.reports.rate_meter import USUAL_STEPS, RateMeter, StepRecord, downsample
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
 from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting
@@ -84,7 +84,7 @@ class RunState:
     total_steps: int = 0  # of the whole run, 0 when unknown; of a script with several loops, up to this one's end
     loop: int = 0  # number of the script's loop; 0 while that may be the whole training
     num_workers: int = 0
-    pace: Pace = field(default_factory=Pace)
+    rate_meter: RateMeter = field(default_factory=RateMeter)
     started_t: float = 0.0  # time of the first event; 0 before it
     newest_event_t: float = 0.0  # time of the newest event
     step: int = 0  # newest committed step
@@ -103,7 +103,7 @@ class RunState:
     checkpoint_step: int = 0  # of the newest checkpoint, 0 for none
     lines: deque[Line] = field(default_factory=lambda: deque(maxlen=LINES_MAX))  # without those about steps
     losses: list[tuple[float, float]] = field(default_factory=list)  # by step; a limited number of points
-    rates: list[tuple[float, float]] = field(default_factory=list)  # the same, per second in the unit of `pace`
+    rates: list[tuple[float, float]] = field(default_factory=list)  # the same, per second in the unit of `rate_meter`
     rechecked: int = 0  # batches that a second worker has computed, with the same result
     wrong_results: int = 0  # that were found, whatever their cause
     faulty_workers: list[str] = field(
@@ -118,8 +118,10 @@ class RunState:
     _wait_step: int | None = None  # after which the survivors have begun a wait that has not ended
     _wait_began_t: float = 0.0
     _missed_faults: tuple[str, ...] = ()
-    _unfound_faults: dict[int, int] = field(default_factory=dict)  # by rank, the step from which it was made faulty
-    _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
+    _undetected_corruptions: dict[int, int] = field(
+        default_factory=dict
+    )  # by rank, the step from which it was made faulty
+    _rolled_back_epoch: int = 0  # steps that were committed in views up to this one are being repeated
     _is_reviewing: bool = False  # `doubtful_from` only holds until the repeated steps have been compared
     _has_node_ended_job: bool = False
     _exit_status: int | None = None
@@ -166,11 +168,11 @@ class RunState:
     def unmet_faults(self) -> tuple[str, ...]:
         """Injected faults that have proved nothing, a sentence each: they never came, or were never found."""
         remedy = "raise elasticity.recheck, or let the fault begin earlier"
-        unfound = (
+        undetected = (
             f"the data corruption injected into rank {rank} from step {step} on was never found: {remedy}"
-            for rank, step in self._unfound_faults.items()
+            for rank, step in self._undetected_corruptions.items()
         )
-        return (*self._missed_faults, *unfound)
+        return (*self._missed_faults, *undetected)
 
     def status(self, *, over: bool) -> RunStatus:
         """Return the status of the run; `over`: all of its processes have ended."""
@@ -233,7 +235,9 @@ class RunState:
         """Return the line of progress: step, loss, rate, time left and workers, as far as they are known."""
         loss = "" if self.loss is None else f"loss {self.loss:.4f}"
         workers = counted(self.num_workers - self._num_joining, "worker") if self.num_workers else ""
-        return "  ".join(filter(None, (self.step_text(), loss, self.pace.rate_text(), self.time_left_text(), workers)))
+        return "  ".join(
+            filter(None, (self.step_text(), loss, self.rate_meter.rate_text(), self.time_left_text(), workers))
+        )
 
     def step_text(self) -> str:
         """Return the newest step with its total as text.
@@ -255,7 +259,7 @@ class RunState:
     @property
     def left_s(self) -> float | None:
         """The seconds until `total_steps` are done, at the present pace; None if that isn't known."""
-        steps_per_s = self.pace.steps_per_s
+        steps_per_s = self.rate_meter.steps_per_s
         return (self.total_steps - self.step) / steps_per_s if steps_per_s and self.total_steps > self.step else None
 
     @property
@@ -264,7 +268,7 @@ class RunState:
 
     @property
     def tokens_per_s(self) -> float | None:
-        return self.pace.tokens_per_s
+        return self.rate_meter.tokens_per_s
 
     @property
     def step_s(self) -> float | None:
@@ -272,11 +276,11 @@ class RunState:
 
     @property
     def goodput(self) -> float | None:
-        return self.pace.goodput
+        return self.rate_meter.goodput
 
     @property
     def members(self) -> list[RankState]:
-        return [slot for _, slot in sorted(self.rank_states.items()) if slot.is_member]
+        return [rank_state for _, rank_state in sorted(self.rank_states.items()) if rank_state.is_member]
 
     @property
     def num_training(self) -> int:
@@ -285,43 +289,43 @@ class RunState:
 
     @property
     def _num_joining(self) -> int:
-        return sum(slot.is_member and slot.is_joining for slot in self.rank_states.values())
+        return sum(rank_state.is_member and rank_state.is_joining for rank_state in self.rank_states.values())
 
     @property
     def num_spares(self) -> int:
         """The number of ready spares on nodes that have a member. Nobody records the end of a dead node's spares."""
-        nodes = {"", *(slot.node_id for slot in self.members)}  # events of earlier releases name no node
+        nodes = {"", *(rank_state.node_id for rank_state in self.members)}  # events of earlier releases name no node
         return sum(node_id in nodes for node_id in self._spare_nodes.values())
 
-    def activity_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
+    def activity_of(self, rank_state: RankState, now_t: float, *, ended: bool = False) -> str:
         """Return what the worker of a rank is doing, in words; "free" means that no worker holds the rank.
 
         `ended` says that the whole run has ended.
         """
-        if 0 < self.total_steps <= slot.step:
+        if 0 < self.total_steps <= rank_state.step:
             return "done"
         if ended:
             return "ended"
-        if not slot.is_member:
+        if not rank_state.is_member:
             return "free" if self.script is None else "restarting"
-        if slot.phase:
-            return f"recovering: {slot.phase}"
+        if rank_state.phase:
+            return f"recovering: {rank_state.phase}"
         if self.is_waiting:
             return "waiting for others"
-        if slot.committed_t is None:
+        if rank_state.committed_t is None:
             return "joining" if self.script is None else "starting"
-        silent_s = now_t - slot.committed_t
+        silent_s = now_t - rank_state.committed_t
         if silent_s > max(SILENT_S, SILENT_STEPS * (self.step_s or 0.0)):
             return f"no step for {silent_s:.0f} s"
-        return "slow" if slot.slowdown > 1 else "training"
+        return "slow" if rank_state.slowdown > 1 else "training"
 
-    def describe_activity(self, slot: RankState, activity: str) -> str:
+    def describe_activity(self, rank_state: RankState, activity: str) -> str:
         """Reword a result of `activity_of` for people; programs read the plain result from `/status.json`."""
         if activity == "free":
-            return "left" if slot.worker_id in self._left_workers else "dead, not replaced"
+            return "left" if rank_state.worker_id in self._left_workers else "dead, not replaced"
         if activity == "slow":
-            return f"slow ({slot.slowdown:.2g}x)"
-        return activity.replace(slot.phase, phase_title(slot.phase))
+            return f"slow ({rank_state.slowdown:.2g}x)"
+        return activity.replace(rank_state.phase, phase_title(rank_state.phase))
 
     def _rank_state(self, rank: object) -> RankState:
         if not isinstance(rank, int):
@@ -330,12 +334,12 @@ class RunState:
 
     def _rank_state_held_by(self, rank: object, worker_id: str, pid: int) -> RankState:
         """Mark a worker as the member that holds a rank, and return the rank's state, a new one for a new worker."""
-        slot = self._rank_state(rank)
-        if slot.worker_id != worker_id or slot.pid != pid:
-            slot = RankState(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
-            self.rank_states[slot.rank] = slot
-        slot.is_member = True
-        return slot
+        rank_state = self._rank_state(rank)
+        if rank_state.worker_id != worker_id or rank_state.pid != pid:
+            rank_state = RankState(rank=rank_state.rank, worker_id=worker_id, pid=pid, remark=rank_state.remark)
+            self.rank_states[rank_state.rank] = rank_state
+        rank_state.is_member = True
+        return rank_state
 
     # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
 
@@ -349,7 +353,7 @@ class RunState:
         """Take the number of steps, the batch size and the number of workers from the event of the job's start."""
         training = as_mapping(as_mapping(event.get("config")).get("training"))
         steps = int(training.get("steps") or 0)
-        self.pace.samples_per_step = int(training.get("train_batch_size") or 0)
+        self.rate_meter.samples_per_step = int(training.get("train_batch_size") or 0)
         self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
         self.num_workers = int(event.get("workers") or 0)
         return f"started with {counted(self.num_workers, 'worker')}", Tone.DETAIL
@@ -366,9 +370,11 @@ class RunState:
         if self.script is not None:  # its members are nodes
             return None
         known_ends = {*self._dead_workers, *self._left_workers, *(worker_id for _, worker_id, _ in members)}
-        has_unexplained_end = any(slot.worker_id not in known_ends for slot in self.members)  # as when its node is lost
-        for slot in self.rank_states.values():
-            slot.is_member = False
+        has_unexplained_end = any(
+            rank_state.worker_id not in known_ends for rank_state in self.members
+        )  # as when its node is lost
+        for rank_state in self.rank_states.values():
+            rank_state.is_member = False
         for member in members:
             self._rank_state_held_by(*member)
         if self.finished:
@@ -389,7 +395,7 @@ class RunState:
         """
         step = int(event["step"])
         t = float(event["t"])
-        if self._replaced_until_epoch and int(event.get("epoch", 0)) <= self._replaced_until_epoch:
+        if self._rolled_back_epoch and int(event.get("epoch", 0)) <= self._rolled_back_epoch:
             return None
         self.error = ""  # training goes on, so an earlier error of a node has not ended the job
         self._has_node_ended_job = False
@@ -402,68 +408,70 @@ class RunState:
             self.loop = int(event.get("loop") or self.loop)
             self.slowdowns = self._injected.end_step(step, self.rank_states)
             tokens = int(event.get("tokens") or 0)
-            self.pace.note_step(Point(t, step, int(event.get("epoch", 0)), tokens, is_slowed=bool(self.slowdowns)))
+            self.rate_meter.note_step(
+                StepRecord(t, step, int(event.get("epoch", 0)), tokens, is_slowed=bool(self.slowdowns))
+            )
             if not self._newest_epoch:  # inside a worker there are no views
                 self.epoch = int(event.get("epoch", 0))
             if self.loss is not None:
                 self.losses = _appended(self.losses, (float(step), self.loss))
-            if (rate := self.pace.recent_rate) is not None:
+            if (rate := self.rate_meter.recent_rate) is not None:
                 self.rates = _appended(self.rates, (float(step), rate))
         is_last = step == self.total_steps and not self.loop
         if isinstance(event.get("rank"), int):
-            slot = self._rank_state(event["rank"])
-            has_joined = slot.is_joining and slot.worker_id == event.get("worker_id")
-            self._worker_committed(slot, event)
+            rank_state = self._rank_state(event["rank"])
+            has_joined = rank_state.is_joining and rank_state.worker_id == event.get("worker_id")
+            self._worker_committed(rank_state, event)
             if has_joined:
-                slot.is_joining = False
-                slot.remark = f"joined after step {step - 1}"
+                rank_state.is_joining = False
+                rank_state.remark = f"joined after step {step - 1}"
                 if not (is_new and is_last):
-                    return f"rank {slot.rank} {slot.remark} (pid {slot.pid})", Tone.GOOD
+                    return f"rank {rank_state.rank} {rank_state.remark} (pid {rank_state.pid})", Tone.GOOD
         if not is_new or not (is_last or t - self._last_line_t >= STEP_LINE_INTERVAL_S):
             return None
         self._last_line_t = t
         self._last_line_step = step
         return self.summary(), Tone.CALM
 
-    def _worker_committed(self, slot: RankState, event: RawEvent) -> None:
-        """Update a rank's state, `slot`, from its worker's commit: step, time, device figures and micro-batches."""
-        slot.step = int(event["step"])
-        slot.committed_t = float(event["t"])
-        slot.phase = ""
-        slot.step_s = None if event.get("step_s") is None else float(event["step_s"])
-        slot.mhz = None if event.get("mhz") is None else int(event["mhz"])
-        slot.device = str(event.get("device") or "")
-        slot.device_bytes = int(event.get("device_bytes") or 0)
-        slot.device_total = int(event.get("device_total") or 0)
-        slot.device_busy = None if event.get("device_busy") is None else int(event["device_busy"])
-        slot.copied_bytes = int(event.get("copied_bytes") or 0)
-        if not slot.layers and "micro_batches" in event:  # only a pipeline has a plan that tells them
-            slot.micro_batches = len(event["micro_batches"]) or None
-        if slot.step == self.step and slot.step_s is not None:
-            self._step_times_s.append(slot.step_s)
+    def _worker_committed(self, rank_state: RankState, event: RawEvent) -> None:
+        """Update a rank's state from its worker's commit: step, time, device figures and micro-batches."""
+        rank_state.step = int(event["step"])
+        rank_state.committed_t = float(event["t"])
+        rank_state.phase = ""
+        rank_state.step_s = None if event.get("step_s") is None else float(event["step_s"])
+        rank_state.mhz = None if event.get("mhz") is None else int(event["mhz"])
+        rank_state.device = str(event.get("device") or "")
+        rank_state.device_bytes = int(event.get("device_bytes") or 0)
+        rank_state.device_total = int(event.get("device_total") or 0)
+        rank_state.device_busy = None if event.get("device_busy") is None else int(event["device_busy"])
+        rank_state.copied_bytes = int(event.get("copied_bytes") or 0)
+        if not rank_state.layers and "micro_batches" in event:  # only a pipeline has a plan that tells them
+            rank_state.micro_batches = len(event["micro_batches"]) or None
+        if rank_state.step == self.step and rank_state.step_s is not None:
+            self._step_times_s.append(rank_state.step_s)
 
     def _on_recovery(self, event: RawEvent) -> None:
         """Note that a worker has finished a recovery, with its new stage, layers, micro-batches and snapshots."""
-        slot = self._rank_state(event["rank"])
+        rank_state = self._rank_state(event["rank"])
         if not self._newest_epoch:  # inside a worker, which may have joined late
             last_step = int(event.get("last") or ENDLESS)
             self.total_steps = last_step if last_step < ENDLESS else self.total_steps
             self.num_workers = int(event.get("workers") or self.num_workers)
         stage = event.get("stage")
-        slot.phase = ""
-        slot.copied_ranks = frozenset(event.get("keeps") or ())
-        slot.stage = None if stage is None or int(stage) < 0 else int(stage)
-        slot.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
-        slot.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
+        rank_state.phase = ""
+        rank_state.copied_ranks = frozenset(event.get("keeps") or ())
+        rank_state.stage = None if stage is None or int(stage) < 0 else int(stage)
+        rank_state.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
+        rank_state.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
 
     def _on_replanned(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note each rank's stage, layers and micro-batches in a pipeline's new plan, and return its message, if any."""
         plan = read(Replanned, event)
         for share in plan.shares:
-            slot = self._rank_state(share.rank)
-            slot.stage = share.stage
-            slot.layers = share.layers
-            slot.micro_batches = share.micro_batches
+            rank_state = self._rank_state(share.rank)
+            rank_state.stage = share.stage
+            rank_state.layers = share.layers
+            rank_state.micro_batches = share.micro_batches
         return (plan.message, Tone.CALM) if plan.message else None
 
     def _on_held_out(self, event: RawEvent) -> tuple[str, Tone]:
@@ -479,10 +487,10 @@ class RunState:
         if self.script is not None:  # it has become elastic after steps of its own
             self.script = None
             self._forget_steps()
-        slot = self._rank_state_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
-        slot.node_id = str(event.get("node_id", ""))
-        slot.started_ticks = int(event.get("started_ticks", 0))
-        slot.is_joining = self.step > 0  # the line about the first view covers the others
+        rank_state = self._rank_state_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
+        rank_state.node_id = str(event.get("node_id", ""))
+        rank_state.started_ticks = int(event.get("started_ticks", 0))
+        rank_state.is_joining = self.step > 0  # the line about the first view covers the others
 
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note a worker's planned leave, whose reason decides the run's status, and return a message if one is due."""
@@ -546,17 +554,17 @@ class RunState:
         if self.script is not None and event["what"] == "kill":
             self.script.note_failure(float(event["t"]))
         if event["what"] == "wrong":
-            self._unfound_faults.setdefault(int(event["target_rank"]), int(event["step"]))
+            self._undetected_corruptions.setdefault(int(event["target_rank"]), int(event["step"]))
         if event["what"] == "heal":
             return f"fault ended: {more.get('what')}{whom} at step {event.get('step')}", Tone.GOOD
         return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
 
     def _on_slow(self, event: RawEvent) -> tuple[str, Tone]:
         """Note that a rank has become a straggler or is back to normal speed, and return the event's message."""
-        slot = self._rank_state(event["target_rank"])
-        slot.slowdown = float(event["factor"]) if event["slow"] else 1.0
+        rank_state = self._rank_state(event["target_rank"])
+        rank_state.slowdown = float(event["factor"]) if event["slow"] else 1.0
         if counts := event.get("micro_batches"):
-            slot.micro_batches = int(counts[-1])  # the event has the count before and after the change
+            rank_state.micro_batches = int(counts[-1])  # the event has the count before and after the change
         return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
 
     def _on_server(self, event: RawEvent) -> tuple[str, Tone] | None:
@@ -582,12 +590,12 @@ class RunState:
     def _on_wrong(self, event: RawEvent) -> tuple[str, Tone]:
         """Count a result that differed between workers, and mark the rank as faulty if its processor is the cause."""
         self.wrong_results += 1
-        self._unfound_faults.pop(event["target_rank"], None)
+        self._undetected_corruptions.pop(event["target_rank"], None)
         if event["cause"] == "processor":
-            slot = self._rank_state(event["target_rank"])
-            slot.is_faulty = True
-            slot.remark = f"{event['host']} {event['device']} excluded: data corruption"
-            self.faulty_workers.append(f"rank {slot.rank}, {event['host']} {event['device']}")
+            rank_state = self._rank_state(event["target_rank"])
+            rank_state.is_faulty = True
+            rank_state.remark = f"{event['host']} {event['device']} excluded: data corruption"
+            self.faulty_workers.append(f"rank {rank_state.rank}, {event['host']} {event['device']}")
         return str(event["message"]), Tone.BAD
 
     def _on_went_back(self, event: RawEvent) -> tuple[str, Tone]:
@@ -598,7 +606,7 @@ class RunState:
         self.step = int(event["to"])
         self._wait_step = None
         self.checkpoint_step = self.step
-        self._replaced_until_epoch = int(event["epoch"])
+        self._rolled_back_epoch = int(event["epoch"])
         self._is_reviewing |= self.doubtful_from is None and not event.get("has_lost_state")
         if self._is_reviewing:
             self.doubtful_from = self.step + 1
@@ -628,9 +636,9 @@ class RunState:
         if event.get("rank") is None and event.get("worker_id") is None:
             self.error = message
             self._has_node_ended_job = self._has_node_ended_job or bool(event.get("ended"))
-        if (same := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
+        if (bare_message := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
             return None
-        self._recent_errors.append(same)
+        self._recent_errors.append(bare_message)
         if event.get("is_warning"):
             return f"warning: {message}", Tone.BAD
         who = "" if event.get("rank") is None else f"rank {event['rank']}: "
@@ -641,7 +649,7 @@ class RunState:
         self.step = self.total_steps = self.checkpoint_step = 0
         self.loss = None
         self._wait_step = None
-        self.pace = Pace()
+        self.rate_meter = RateMeter()
 
     def _on_script_started(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note the processes that a node has started for a non-elastic script; return a message for a restart."""
@@ -654,9 +662,9 @@ class RunState:
             self.rank_states.clear()
             self.error = ""
         for rank, pid, ticks in started.members if started.start == self.script.start else ():
-            slot = self._rank_state_held_by(rank, "", pid)
-            slot.node_id = started.node_id
-            slot.started_ticks = ticks
+            rank_state = self._rank_state_held_by(rank, "", pid)
+            rank_state.node_id = started.node_id
+            rank_state.started_ticks = ticks
         self.ranks = tuple(sorted(self.rank_states))
         self.num_workers = len(self.ranks)
         return (f"{started.cause}; all processes restart", Tone.BAD) if is_new and started.cause else None
@@ -671,19 +679,19 @@ class RunState:
 
     def _on_script_step(self, event: RawEvent) -> None:
         """Note a step of a script that isn't elastic. It is recorded once, and counts for all ranks."""
-        done = read(ScriptStep, event)
-        self.checkpoint_step = done.checkpoint
-        if self.script is None or not self.script.note_step(done):
+        script_step = read(ScriptStep, event)
+        self.checkpoint_step = script_step.checkpoint
+        if self.script is None or not self.script.note_step(script_step):
             return
-        self.step = done.step
-        self.pace.note_step(Point(done.done_t, done.step, done.start))
-        if rate := self.pace.recent_rate:
-            self.rates = _appended(self.rates, (float(done.step), rate))
+        self.step = script_step.step
+        self.rate_meter.note_step(StepRecord(script_step.done_t, script_step.step, script_step.start))
+        if rate := self.rate_meter.recent_rate:
+            self.rates = _appended(self.rates, (float(script_step.step), rate))
             self._step_times_s.append(1 / rate)
-        for slot in self.rank_states.values():  # their collectives keep them in step
-            slot.step = done.step
-            slot.committed_t = done.done_t
-            slot.step_s = 1 / rate if rate else None
+        for rank_state in self.rank_states.values():  # their collectives keep them in step
+            rank_state.step = script_step.step
+            rank_state.committed_t = script_step.done_t
+            rank_state.step_s = 1 / rate if rate else None
 
     def _on_script_stopped(self, event: RawEvent) -> None:
         """Note that the processes of a script that isn't elastic have stopped, with their error, if any."""
@@ -691,8 +699,8 @@ class RunState:
         if self.script is not None and stopped.start == self.script.start:
             self.script.note_stop(stopped)
             self.error = stopped.error or self.error
-            for slot in self.rank_states.values():
-                slot.is_member = False
+            for rank_state in self.rank_states.values():
+                rank_state.is_member = False
 
     def _on_ended(self, event: RawEvent) -> None:
         """Note the job's exit status, its results on a trace of spot capacity, and planned faults that never came."""

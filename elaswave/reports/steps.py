@@ -16,7 +16,7 @@ from elaswave.run.event_fields import Commit
 from elaswave.run.event_reading import as_mapping
 
 if TYPE_CHECKING:
-    from elaswave.reports.compaction import FoldedSteps
+    from elaswave.reports.compaction import CompactedSteps
 
 # one wrong number in a file must not exhaust the memory
 GAPS_MAX = 1000
@@ -45,7 +45,7 @@ class Ledger:
     """The committed steps of a run, with the samples that were trained, lost or counted twice."""
 
     steps: tuple[CommittedStep, ...]  # without folded ones, which are never the first or the last
-    folded: "FoldedSteps | None" = None
+    compacted: "CompactedSteps | None" = None
     gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
     num_gaps: int  # their number
     samples_per_micro_batch: int  # 1 if the config is unknown; then samples are micro-batches
@@ -54,17 +54,17 @@ class Ledger:
 
     @property
     def num_steps(self) -> int:
-        return len(self.steps) + (self.folded.count if self.folded else 0)
+        return len(self.steps) + (self.compacted.count if self.compacted else 0)
 
     def results(self) -> Iterator[tuple[int, float | None, str | None]]:
         """Return an iterator over the number, loss and digest of every step, in order."""
-        folded = chain.from_iterable(self.folded.parts(PART_STEPS) if self.folded else ())
-        return heapq.merge(((step.step, step.loss, step.digest) for step in self.steps), folded)
+        compacted = chain.from_iterable(self.compacted.parts(PART_STEPS) if self.compacted else ())
+        return heapq.merge(((step.step, step.loss, step.digest) for step in self.steps), compacted)
 
     @property
     def samples(self) -> int:
-        folded = self.folded.micro_batches if self.folded else 0
-        return self.samples_per_micro_batch * (folded + sum(step.micro_batches for step in self.steps))
+        compacted = self.compacted.micro_batches if self.compacted else 0
+        return self.samples_per_micro_batch * (compacted + sum(step.micro_batches for step in self.steps))
 
     @property
     def duplicate_samples(self) -> int:
@@ -100,12 +100,12 @@ def ledger(history: History) -> Ledger:
     expected = micro_batches_per_step(history.config)
     groups = grouped((commit.step, commit) for commit in history.commits)
     numbers = range(min(groups), max(groups) + 1) if groups else range(0)
-    folded = history.folded
-    gaps = (number for number in numbers if number not in groups and not (folded and folded.has(number)))
-    num_gaps = numbers.stop - numbers.start - len(groups) - (folded.count if folded else 0)
+    compacted = history.compacted
+    gaps = (number for number in numbers if number not in groups and not (compacted and compacted.has(number)))
+    num_gaps = numbers.stop - numbers.start - len(groups) - (compacted.count if compacted else 0)
     return Ledger(
-        steps=tuple(_step(history, number, commits, expected) for number, commits in sorted(groups.items())),
-        folded=folded,
+        steps=tuple(_committed_step(history, number, commits, expected) for number, commits in sorted(groups.items())),
+        compacted=compacted,
         gaps=tuple(islice(gaps, min(num_gaps, GAPS_MAX))),
         num_gaps=num_gaps,
         samples_per_micro_batch=size if isinstance(size, int) else 1,
@@ -114,8 +114,10 @@ def ledger(history: History) -> Ledger:
     )
 
 
-def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> CommittedStep:
-    """Combine all commits of step `number`, and find its duplicate, missing and unconfirmed micro-batches.
+def _committed_step(
+    history: History, step_number: int, commits: Sequence[Commit], expected: int | None
+) -> CommittedStep:
+    """Combine all commits of step `step_number`, and find its duplicate, missing and unconfirmed micro-batches.
 
     `expected` is the number of micro-batches in a usual step. An unconfirmed one is in the sum, but its worker died
     before it could record that.
@@ -127,10 +129,12 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
     expected_ids = set(counts) if expected is None else set(range(expected))
     absent = tuple(sorted(expected_ids - counts.keys()))
     is_counted_by_vote = expected is not None and any(commit.counted == expected for commit in final_commits)
-    has_silent_member = bool(absent) and not is_counted_by_vote and _has_silent_member(history, number, final_commits)
+    has_member_without_commit = (
+        bool(absent) and not is_counted_by_vote and _has_member_without_commit(history, step_number, final_commits)
+    )
     first = min(final_commits, key=lambda commit: (commit.rank, commit.t))
     return CommittedStep(
-        step=number,
+        step=step_number,
         t=max(commit.t for commit in final_commits),
         epoch=max(commit.epoch for commit in final_commits),
         loss=first.loss,
@@ -138,12 +142,12 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
         do_ranks_agree=len({(loss_bits(commit.loss), commit.digest) for commit in final_commits}) == 1,
         tokens=max(commit.tokens for commit in final_commits),
         micro_batches=len(expected_ids & counts.keys())
-        + (len(absent) if is_counted_by_vote or has_silent_member else 0),
+        + (len(absent) if is_counted_by_vote or has_member_without_commit else 0),
         duplicates=tuple(
             sorted(micro_batch for micro_batch, count in counts.items() if count > 1 or micro_batch not in expected_ids)
         ),
-        missing=() if is_counted_by_vote or has_silent_member else absent,
-        unconfirmed=absent if has_silent_member else (),
+        missing=() if is_counted_by_vote or has_member_without_commit else absent,
+        unconfirmed=absent if has_member_without_commit else (),
         attempts=len({commit.epoch for commit in commits}),
     )
 
@@ -173,13 +177,13 @@ def _newest_by_worker(commits: Iterable[Commit]) -> list[Commit]:
     )
 
 
-def _has_silent_member(history: History, number: int, final_commits: Sequence[Commit]) -> bool:
+def _has_member_without_commit(history: History, step_number: int, final_commits: Sequence[Commit]) -> bool:
     """Return whether a member of the view in which a step was computed has not reported the step.
 
     That is the oldest view in which a rank committed it, or the one before a recovery that found it complete.
     """
     epoch = min(commit.epoch for commit in final_commits)
-    if any(recovered.epoch == epoch and recovered.step >= number for recovered in history.recovered):
+    if any(recovered.epoch == epoch and recovered.step >= step_number for recovered in history.recovered):
         epoch = max((view.epoch for view in history.views if view.epoch < epoch), default=epoch)
     view = history.view_at(epoch)
     return view is not None and not view.worker_ids() <= {commit.worker_id for commit in final_commits}
@@ -223,6 +227,6 @@ def rate_around(measured: Sequence[Rate], epoch: int) -> tuple[float | None, flo
     """Return the median tokens per second in the last steps before a view, and in the first full steps in it."""
     index = bisect_left(measured, epoch, key=lambda rate: rate.epoch)
     before = measured[max(0, index - RATE_STEPS) : index]
-    same = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch]
-    after = [rate.tokens_per_s for rate in measured[index + 1 : index + 1 + RATE_STEPS] if rate.epoch == epoch]
-    return (median(same) if same else None, median(after) if after else None)
+    rates_before = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch]
+    rates_after = [rate.tokens_per_s for rate in measured[index + 1 : index + 1 + RATE_STEPS] if rate.epoch == epoch]
+    return (median(rates_before) if rates_before else None, median(rates_after) if rates_after else None)

@@ -17,7 +17,7 @@ from elaswave.config import ENDLESS
 from elaswave.reports import steps
 from elaswave.reports.comparison import Comparison, Verdict, compare
 from elaswave.reports.history import History
-from elaswave.reports.mttr import Healing, MeasuredRecovery, PlannedChange, changes, healings, recoveries
+from elaswave.reports.mttr import MeasuredRecovery, PlannedChange, Repair, planned_changes, recoveries, repairs
 from elaswave.reports.rate_meter import rate_number, steps_rate_text
 from elaswave.reports.state import RunStatus
 from elaswave.reports.steps import Ledger, Rate, ledger, rates
@@ -58,22 +58,22 @@ def energy_of(history: History) -> Energy | None:
     commits = {(commit.worker_id, commit.step): commit for commit in history.commits if commit.energy_j is not None}
     if not commits:
         return None
-    folded = history.folded
+    compacted = history.compacted
     return Energy(
-        joules=(folded.energy_j if folded else 0.0) + sum(commit.energy_j or 0.0 for commit in commits.values()),
-        nominal_joules=(folded.energy_nominal_j if folded else 0.0)
+        joules=(compacted.energy_j if compacted else 0.0) + sum(commit.energy_j or 0.0 for commit in commits.values()),
+        nominal_joules=(compacted.energy_nominal_j if compacted else 0.0)
         + sum(commit.energy_nominal_j or 0.0 for commit in commits.values()),
-        steps=len({step for _, step in commits}) + (folded.count if folded else 0),
+        steps=len({step for _, step in commits}) + (compacted.count if compacted else 0),
         simulated=any(clock.simulated for clock in history.clocks),
         refused=sum(clock.mhz != clock.asked_mhz for clock in history.clocks),
     )
 
 
-def energy_text(used: Energy) -> str:
+def energy_text(run_energy: Energy) -> str:
     """Describe the energy in one line, such as `1.2 kJ, 60 J a step; -3.1 % against nominal clocks`."""
-    refused = f"; {used.refused} requests were clipped or refused" if used.refused else ""
-    total = f"{energy(used.joules)}, {energy(used.joules / used.steps)} a step"
-    return f"{total}; {100 * used.change:+.1f} % against nominal clocks{refused}"
+    refused = f"; {run_energy.refused} requests were clipped or refused" if run_energy.refused else ""
+    total = f"{energy(run_energy.joules)}, {energy(run_energy.joules / run_energy.steps)} a step"
+    return f"{total}; {100 * run_energy.change:+.1f} % against nominal clocks{refused}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,12 +139,12 @@ def backends_text(history: History) -> str:
 
     Returns an empty text if only the built-in transport was used.
     """
-    carried = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
-    folded = history.folded
-    steps_by_kind = Counter(carried.values()) + (folded.collectives if folded else Counter[str]())
+    backend_by_step = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
+    compacted = history.compacted
+    steps_by_kind = Counter(backend_by_step.values()) + (compacted.collectives if compacted else Counter[str]())
     counts = [f"{kind} in {count}" for kind, count in steps_by_kind.most_common()]
-    number = len({commit.step for commit in history.commits}) + (folded.count if folded else 0)
-    return f"{', '.join(counts)} of {number} steps, else built-in" if counts else ""
+    num_steps = len({commit.step for commit in history.commits}) + (compacted.count if compacted else 0)
+    return f"{', '.join(counts)} of {num_steps} steps, else built-in" if counts else ""
 
 
 def rechecks_text(history: History) -> str:
@@ -198,7 +198,7 @@ class RunReport:
     throughput: Throughput
     recoveries: tuple[MeasuredRecovery, ...]
     changes: tuple[PlannedChange, ...]
-    healings: tuple[Healing, ...]
+    repairs: tuple[Repair, ...]
     comparison: Comparison | None
     reference: Ledger | None
     energy: Energy | None
@@ -218,7 +218,7 @@ class RunReport:
 
     @property
     def rate_unit(self) -> str:
-        return self.history.run.pace.unit
+        return self.history.run.rate_meter.unit
 
     @property
     def steps_per_s(self) -> float | None:
@@ -302,8 +302,8 @@ def build_report(history: History, reference: History | None = None, *, over: bo
         rates=step_rates,
         throughput=throughput_of(history, step_rates),
         recoveries=recoveries(history),
-        changes=changes(history),
-        healings=healings(history),
+        changes=planned_changes(history),
+        repairs=repairs(history),
         comparison=compare(history, reference) if reference is not None else None,
         reference=ledger(reference) if reference is not None else None,
         energy=energy_of(history),
@@ -395,7 +395,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "devices": [asdict(device) for device in report.devices],
         "recoveries": [recovery_fields(recovery) for recovery in report.recoveries],
         "changes": [fields_of(change) for change in report.changes],
-        "healings": [fields_of(healing) for healing in report.healings],
+        "healings": [fields_of(repair) for repair in report.repairs],
         "rechecks": {
             "batches": history.run.rechecked,
             "wrong": [fields_of(event) for event in history.wrong],
@@ -474,7 +474,12 @@ def _digest(report: RunReport) -> dict[str, Any]:
     }
 
 
-def _energy(used: Energy | None) -> dict[str, Any] | None:
-    if used is None:
+def _energy(run_energy: Energy | None) -> dict[str, Any] | None:
+    if run_energy is None:
         return None
-    return {**asdict(used), "change": used.change, "joules_per_step": used.joules / used.steps, "modelled": True}
+    return {
+        **asdict(run_energy),
+        "change": run_energy.change,
+        "joules_per_step": run_energy.joules / run_energy.steps,
+        "modelled": True,
+    }

@@ -24,7 +24,7 @@ from elaswave.reports.slowdowns import Slowdown
 from elaswave.reports.steps import Rate
 from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
 from elaswave.run.event_reading import as_integer
-from elaswave.run.work_assignment import Share, moved_layers
+from elaswave.run.work_assignment import WorkAssignment, moved_layers
 
 HEALTHY_STEPS_MIN = 4  # a shorter period gives the healthy rate only if no other can
 
@@ -63,7 +63,7 @@ class Period:
 
     first_step: int
     last_step: int
-    shares: tuple[Share, ...]  # one for each worker, in order of rank
+    shares: tuple[WorkAssignment, ...]  # one for each worker, in order of rank
     slow_ranks: tuple[int, ...]  # that were found to be stragglers
     slowed_ranks: tuple[int, ...]  # by injected faults
     causes: tuple[Cause, ...]
@@ -94,10 +94,10 @@ class Throughput:
 
 
 @dataclass(frozen=True, slots=True)
-class _Setup:
+class _StepSetup:
     """The workers that compute a step, with their shares and the slowdowns of stragglers, both by worker id."""
 
-    shares: Mapping[str, Share]
+    shares: Mapping[str, WorkAssignment]
     slowdowns: Mapping[str, float]
     injected: tuple[Slowdown, ...] = ()  # faults that slow the step down, whether or not that was found
 
@@ -112,27 +112,27 @@ def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
 def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
     """Yield the stretches of steps with the same workers, plan and stragglers, each with its rate and its causes."""
     commits = grouped((commit.step, commit) for commit in history.commits)
-    setups = _Setups(history)
+    tracker = _SetupTracker(history)
     repeated_from = {event.to + 1 for event in history.went_back}
     is_simulated = any(clock.simulated for clock in history.clocks)
     before = None
-    for setup, group in groupby(sorted(commits), key=lambda step: setups.advance(commits[step])):
+    for setup, group in groupby(sorted(commits), key=lambda step: tracker.advance(commits[step])):
         steps = list(group)
-        timed = [rates[step] for step in steps[1:] if step in rates]
-        whole_steps = [commits[step] for step in steps[1:] or steps]
+        step_rates = [rates[step] for step in steps[1:] if step in rates]
+        steady_commits = [commits[step] for step in steps[1:] or steps]
         yield Period(
             first_step=steps[0],
             last_step=steps[-1],
-            shares=_with_counts(setup.shares, whole_steps),
+            shares=_with_micro_batch_counts(setup.shares, steady_commits),
             slow_ranks=tuple(sorted(setup.shares[worker_id].rank for worker_id in setup.slowdowns)),
             slowed_ranks=tuple(sorted({slowdown.rank for slowdown in setup.injected})),
             causes=_causes(
-                before, setup, history.dead_workers, setups.slowdowns.keys(), is_rollback=steps[0] in repeated_from
+                before, setup, history.dead_workers, tracker.slowdowns.keys(), is_rollback=steps[0] in repeated_from
             ),
             first_step_s=rates[steps[0]].seconds if steps[0] in rates else None,
-            steps_per_s=median(1 / rate.seconds for rate in timed) if timed else None,
-            tokens_per_s=median([rate.tokens_per_s for rate in timed] or [0.0]) or None,
-            clocks=_clocks(whole_steps, is_simulated=is_simulated),
+            steps_per_s=median(1 / rate.seconds for rate in step_rates) if step_rates else None,
+            tokens_per_s=median([rate.tokens_per_s for rate in step_rates] or [0.0]) or None,
+            clocks=_clocks(steady_commits, is_simulated=is_simulated),
         )
         before = setup
 
@@ -145,7 +145,7 @@ def _in_force_from(event: Recovered | Slow | Replanned) -> tuple[int, int]:
     return event.epoch, event.step + (not isinstance(event, Replanned))
 
 
-class _Setups:
+class _SetupTracker:
     """Follows the events that change a setup, step by step."""
 
     def __init__(self, history: History) -> None:
@@ -154,14 +154,14 @@ class _Setups:
         self._pending = deque(sorted(events, key=lambda event: (_in_force_from(event), event.t)))
         self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
         self._injected = history.slowdowns
-        self._shares: dict[str, Share] = {}
+        self._shares: dict[str, WorkAssignment] = {}
         self.slowdowns: dict[str, float] = {}  # also of workers that have gone
         # A worker that joins later is a member while it still replays, so it counts only from its first commit. Workers
         # whose events are not in this folder count at once.
         initial_workers = history.views[0].worker_ids() if history.views else frozenset[str]()
         self._catching_up = set(history.writers - initial_workers)
 
-    def advance(self, commits: Sequence[Commit]) -> _Setup:
+    def advance(self, commits: Sequence[Commit]) -> _StepSetup:
         """Go on to the step with these commits, and return its setup: who computed which share, and who was slow."""
         epoch = max(commit.voted for commit in commits)  # the view in which the workers have voted on the step
         while self._pending and _in_force_from(self._pending[0]) <= (epoch, commits[0].step):
@@ -169,18 +169,20 @@ class _Setups:
         self._catching_up.difference_update(commit.worker_id for commit in commits)
         members = self._members.get(epoch) or {commit.rank: commit.worker_id for commit in commits}
         shares = {
-            worker_id: self._shares.get(worker_id) or Share(rank)
+            worker_id: self._shares.get(worker_id) or WorkAssignment(rank)
             for rank, worker_id in sorted(members.items())
             if worker_id not in self._catching_up
         }
         slowdowns = {worker: self.slowdowns[worker] for worker in shares if worker in self.slowdowns}
-        return _Setup(shares, slowdowns, self._injected.get(commits[0].step, ()))
+        return _StepSetup(shares, slowdowns, self._injected.get(commits[0].step, ()))
 
     def _apply(self, event: Recovered | Slow | Replanned) -> None:
         """Update the workers' shares of a step, or their slowdowns, after a recovery, new plan or straggler."""
         members = self._members.get(event.epoch, {})
         if isinstance(event, Recovered):
-            self._shares[event.worker_id] = Share(event.rank, event.stage, tuple(event.layers), event.micro_batches)
+            self._shares[event.worker_id] = WorkAssignment(
+                event.rank, event.stage, tuple(event.layers), event.micro_batches
+            )
         elif isinstance(event, Replanned):
             self._shares |= {members[share.rank]: share for share in event.shares if share.rank in members}
         elif event.target_rank in members:
@@ -204,7 +206,9 @@ class _Setups:
                 self._shares[worker_id] = self._shares[worker_id]._replace(micro_batches=count)
 
 
-def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]]) -> tuple[Share, ...]:
+def _with_micro_batch_counts(
+    shares: Mapping[str, WorkAssignment], steps: Sequence[Sequence[Commit]]
+) -> tuple[WorkAssignment, ...]:
     """Return the workers' shares of a period, with the numbers of micro-batches filled in where no plan tells them.
 
     These are counted in the commits of that one of `steps` which has the most.
@@ -214,14 +218,14 @@ def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]])
     completed = []
     for worker_id, share in shares.items():
         count = counts.get(worker_id)
-        is_told_by_losses = count or share.stage is None  # only the last stage of a pipeline has losses
-        is_filled = share.micro_batches is None and is_told_by_losses
+        is_count_known = count or share.stage is None  # only the last stage of a pipeline has losses
+        is_filled = share.micro_batches is None and is_count_known
         completed.append(share._replace(micro_batches=count) if is_filled else share)
     return tuple(completed)
 
 
 def _causes(
-    before: _Setup | None, after: _Setup, dead: Set[str], slow: Set[str], *, is_rollback: bool
+    before: _StepSetup | None, after: _StepSetup, dead: Set[str], slow: Set[str], *, is_rollback: bool
 ) -> tuple[Cause, ...]:
     """Return why a period's setup differs from the one before; `dead` and `slow` are ids of workers."""
     if is_rollback:
@@ -303,19 +307,19 @@ def _healthy_rate(
     """
     size = max(first_size, len(periods[0].shares))
 
-    def is_whole(period: Period) -> bool:
+    def is_healthy_setup(period: Period) -> bool:
         return len(period.shares) == size and not (period.slow_ranks or period.slowed_ranks)
 
     healthy = []
     for period, following in zip_longest(periods, periods[1:]):
         hides_straggler = following and any(cause.kind is Change.STRAGGLER for cause in following.causes)
         is_median_spoiled = hides_straggler and period.num_steps <= 2 * detection_steps
-        if period.rate and is_whole(period) and not is_median_spoiled:
+        if period.rate and is_healthy_setup(period) and not is_median_spoiled:
             healthy.append(period)
     if healthy:
         return next((period for period in healthy if period.num_steps >= HEALTHY_STEPS_MIN), healthy[0]).rate
     before_straggler = [rate.per_s for rate in rates if rate.step <= periods[0].last_step - detection_steps]
-    return median(before_straggler) if before_straggler and is_whole(periods[0]) else None
+    return median(before_straggler) if before_straggler and is_healthy_setup(periods[0]) else None
 
 
 def _overall_rate(periods: Sequence[Period]) -> float | None:
@@ -323,11 +327,13 @@ def _overall_rate(periods: Sequence[Period]) -> float | None:
 
     The first step of each period counts as long as it took, and the others count at the period's rate.
     """
-    timed = [(period.num_steps - 1, period.steps_per_s, period.rate or 0.0) for period in periods if period.steps_per_s]
-    if not timed:
+    measured_periods = [
+        (period.num_steps - 1, period.steps_per_s, period.rate or 0.0) for period in periods if period.steps_per_s
+    ]
+    if not measured_periods:
         return None
     first_steps_s = [period.first_step_s for period in periods if period.first_step_s]
-    num_steps = sum(steps for steps, _, _ in timed)
-    seconds = sum(steps / steps_per_s for steps, steps_per_s, _ in timed)
-    work_per_step = sum(steps * rate / steps_per_s for steps, steps_per_s, rate in timed) / num_steps
+    num_steps = sum(steps for steps, _, _ in measured_periods)
+    seconds = sum(steps / steps_per_s for steps, steps_per_s, _ in measured_periods)
+    work_per_step = sum(steps * rate / steps_per_s for steps, steps_per_s, rate in measured_periods) / num_steps
     return work_per_step * (num_steps + len(first_steps_s)) / (seconds + sum(first_steps_s))

@@ -89,7 +89,7 @@ def _window(history: History, recovery: MeasuredRecovery, name: str, step: int, 
     start_t = min((s.t0 for s in history.spans if s.step == step and s.micro_batch is not None), default=None)
     if start_t is None:
         return None
-    rows: dict[tuple[int, str], list[TimeBlock]] = {}
+    blocks_by_worker: dict[tuple[int, str], list[TimeBlock]] = {}
     for span in history.spans:
         if span.rank is None or span.t1 <= start_t or span.t0 >= end_t or span.name not in _SHOWN_SPANS:
             continue
@@ -99,17 +99,21 @@ def _window(history: History, recovery: MeasuredRecovery, name: str, step: int, 
             start_s=max(span.t0, start_t) - start_t,
             stop_s=min(span.t1, end_t) - start_t,
         )
-        rows.setdefault((span.rank, span.worker_id), []).append(block)
-    hit = recovery.lost_workers if name == "hit" and recovery.fault_t is not None else ()
+        blocks_by_worker.setdefault((span.rank, span.worker_id), []).append(block)
+    dead_workers = recovery.lost_workers if name == "hit" and recovery.fault_t is not None else ()
     lost_s = max(0.0, (recovery.fault_t or 0.0) - start_t)
     lanes = tuple(
-        WorkerLane(rank=rank, worker_id=worker_id, blocks=tuple(blocks), lost_s=lost_s if worker_id in hit else None)
-        for (rank, worker_id), blocks in sorted(rows.items())
+        WorkerLane(
+            rank=rank, worker_id=worker_id, blocks=tuple(blocks), lost_s=lost_s if worker_id in dead_workers else None
+        )
+        for (rank, worker_id), blocks in sorted(blocks_by_worker.items())
     )
     seconds = max(end_t - start_t, 1e-9)
-    work = (FORWARD, BACKWARD, WEIGHTS)
-    computed = sum(block.stop_s - block.start_s for lane in lanes for block in lane.blocks if block.kind in work)
-    return Window(name=name, step=step, seconds=seconds, lanes=lanes, busy=computed / (seconds * max(1, len(lanes))))
+    compute_kinds = (FORWARD, BACKWARD, WEIGHTS)
+    compute_s = sum(
+        block.stop_s - block.start_s for lane in lanes for block in lane.blocks if block.kind in compute_kinds
+    )
+    return Window(name=name, step=step, seconds=seconds, lanes=lanes, busy=compute_s / (seconds * max(1, len(lanes))))
 
 
 def _kind(span: Span) -> str:
@@ -167,40 +171,40 @@ def busy_steps(history: History) -> Utilization:
 
 def rank_plans(history: History, recovery: MeasuredRecovery) -> tuple[RankPlan, ...]:
     """Return the plan of a recovery by rank, from the events of its members; () if they lack it."""
-    reports = _newest_by_worker(report for report in history.recovered if report.epoch == recovery.epoch)
-    if not any(report.micro_batches is not None for report in reports.values()):
+    after = _newest_by_worker(event for event in history.recovered if event.epoch == recovery.epoch)
+    if not any(event.micro_batches is not None for event in after.values()):
         return ()
-    before = _newest_by_worker(report for report in history.recovered if report.epoch < recovery.epoch)
+    before = _newest_by_worker(event for event in history.recovered if event.epoch < recovery.epoch)
     clocks: dict[str, ClocksApplied] = {
         clock.worker_id: clock for clock in history.clocks if clock.epoch == recovery.epoch
     }
     members = [
         RankPlan(
-            rank=report.rank,
-            stage=report.stage,
-            layers=tuple(report.layers),
+            rank=event.rank,
+            stage=event.stage,
+            layers=tuple(event.layers),
             before=tuple(before[worker_id].layers) if worker_id in before else (),
-            micro_batches=report.micro_batches or 0,
+            micro_batches=event.micro_batches or 0,
             mhz=clocks[worker_id].mhz if worker_id in clocks else None,
             lost=False,
         )
-        for worker_id, report in reports.items()
+        for worker_id, event in after.items()
     ]
     lost = [
         RankPlan(
-            rank=report.rank,
-            stage=report.stage,
+            rank=event.rank,
+            stage=event.stage,
             layers=(),
-            before=tuple(report.layers),
+            before=tuple(event.layers),
             micro_batches=0,
             mhz=None,
             lost=True,
         )
-        for worker_id, report in before.items()
+        for worker_id, event in before.items()
         if worker_id in recovery.lost_workers
     ]
     return tuple(sorted([*members, *lost], key=lambda part: (part.rank, not part.lost)))
 
 
-def _newest_by_worker(rows: Iterable[Recovered]) -> dict[str, Recovered]:
-    return {row.worker_id: row for row in sorted(rows, key=lambda row: row.t)}
+def _newest_by_worker(events: Iterable[Recovered]) -> dict[str, Recovered]:
+    return {event.worker_id: event for event in sorted(events, key=lambda event: event.t)}

@@ -43,13 +43,14 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
     last = [Text(recovery_line(run.recoveries[-1]), style="green")] if run.recoveries else []
     title = Text(f"{name}  ", style="bold").append(run.describe(state), style=STATE_STYLES[state])
     rows = [
-        (slot, run.activity_of(slot, now_t, ended=not state.is_ongoing)) for _, slot in sorted(run.rank_states.items())
+        (rank_state, run.activity_of(rank_state, now_t, ended=not state.is_ongoing))
+        for _, rank_state in sorted(run.rank_states.items())
     ]
-    facts = Text("   ".join(_facts(run, over)), style="dim")
+    items = Text("   ".join(_status_items(run, over)), style="dim")
     return Group(
         title,
         headline(run, 20 if width < 100 else 30, is_ongoing=state.is_ongoing),
-        facts,
+        items,
         Text(),
         _grid(run, rows, room, width),
         Text(),
@@ -58,22 +59,22 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
     )
 
 
-def _facts(run: LiveRun, over: bool) -> list[str]:
+def _status_items(run: LiveRun, over: bool) -> list[str]:
     """Return the short facts for the line below the progress bar; no counts of workers if the run is `over`."""
-    facts = [] if over else [f"workers {run.num_training}"]
+    items = [] if over else [f"workers {run.num_training}"]
     if not over and run.script is None:
-        facts.append(f"spares waiting {run.num_spares}")
+        items.append(f"spares waiting {run.num_spares}")
     if run.step_s is not None:
-        facts.append(f"a step takes {duration(run.step_s)}")
+        items.append(f"a step takes {duration(run.step_s)}")
     if run.goodput is not None:
-        facts.append(f"goodput {percent(run.goodput)}")
+        items.append(f"goodput {percent(run.goodput)}")
     if run.mttrs_s:
-        facts.append(f"recoveries {len(run.mttrs_s)}, slowest {duration(max(run.mttrs_s))}")
+        items.append(f"recoveries {len(run.mttrs_s)}, slowest {duration(max(run.mttrs_s))}")
     if run.script is not None and run.script.lost_steps:
-        facts.append(f"lost steps {run.script.lost_steps}")
+        items.append(f"lost steps {run.script.lost_steps}")
     if run.checkpoint_step:
-        facts.append(f"checkpoint of step {run.checkpoint_step}")
-    return facts
+        items.append(f"checkpoint of step {run.checkpoint_step}")
+    return items
 
 
 def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
@@ -84,7 +85,7 @@ def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width:
     shown = rows
     if len(rows) > room:
         shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
-    cells = [_cells(run, slot, state) for slot, state in sorted(shown, key=lambda row: row[0].rank)]
+    cells = [_cells(run, rank_state, state) for rank_state, state in sorted(shown, key=lambda row: row[0].rank)]
     table = Table(box=None, padding=(0, GAP, 0, 0), header_style="dim")
     columns = _columns_that_fit(cells, width)
     for column, needed in columns.items():
@@ -111,24 +112,24 @@ def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[st
     return {**needed, last: max(NEWS_WIDTH, left())} if any(row[last] for row in rows) else needed
 
 
-def _cells(run: LiveRun, slot: RankState, state: str) -> dict[str, Text]:
+def _cells(run: LiveRun, rank_state: RankState, state: str) -> dict[str, Text]:
     """Return one rank's row of the table, by column; `state` is what its worker is doing, from `activity_of`."""
-    if state == "free" or (state == "ended" and slot.rank not in run.ranks):  # it has no part in the present plan
-        slot = replace(slot, step_s=None, stage=None, layers=(), micro_batches=None, mhz=None)
-    busy = "" if slot.device_busy is None else f" {slot.device_busy}%"
-    without_device = "cpu" if slot.worker_id else NO_VALUE  # an unedited script doesn't tell its device
+    if state == "free" or (state == "ended" and rank_state.rank not in run.ranks):  # it has no part in the present plan
+        rank_state = replace(rank_state, step_s=None, stage=None, layers=(), micro_batches=None, mhz=None)
+    busy = "" if rank_state.device_busy is None else f" {rank_state.device_busy}%"
+    without_device = "cpu" if rank_state.worker_id else NO_VALUE  # an unedited script doesn't tell its device
     values = (
-        f"{slot.rank}",
-        run.describe_activity(slot, state),
-        f"{slot.step or '-'}",
-        duration(slot.step_s),
-        "-" if slot.stage is None else f"{slot.stage}",
-        ranges_text(slot.layers) or "-",
-        "-" if slot.micro_batches is None else f"{slot.micro_batches}",
-        f"{slot.device} {size(slot.device_bytes)}{busy}" if slot.device else without_device,
-        NO_VALUE if slot.mhz is None else f"{slot.mhz} MHz",
-        "-" if slot.pid is None else f"{slot.pid}",
-        slot.remark,
+        f"{rank_state.rank}",
+        run.describe_activity(rank_state, state),
+        f"{rank_state.step or '-'}",
+        duration(rank_state.step_s),
+        "-" if rank_state.stage is None else f"{rank_state.stage}",
+        ranges_text(rank_state.layers) or "-",
+        "-" if rank_state.micro_batches is None else f"{rank_state.micro_batches}",
+        f"{rank_state.device} {size(rank_state.device_bytes)}{busy}" if rank_state.device else without_device,
+        NO_VALUE if rank_state.mhz is None else f"{rank_state.mhz} MHz",
+        "-" if rank_state.pid is None else f"{rank_state.pid}",
+        rank_state.remark,
     )
     style = "dim" if state == "free" else ""
     row = {column: Text(value, style=style) for column, value in zip(COLUMNS, values, strict=True)}

@@ -17,7 +17,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypedDict, TypeVar, datacl
 
 from elaswave.base.formatting import duration, size
 from elaswave.run.events import Kind
-from elaswave.run.work_assignment import Share
+from elaswave.run.work_assignment import WorkAssignment
 
 T = TypeVar("T")
 
@@ -454,7 +454,7 @@ class Replanned(Event):
 
     step: int
     epoch: int
-    shares: Sequence[Share]
+    shares: Sequence[WorkAssignment]
     """Rank, stage, layers as in `recovery`, and number of micro-batches of each worker."""
     message: str = ""
     """Absent where the event repeats a plan made for a straggler, which it does every 1,000 steps."""

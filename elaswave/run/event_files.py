@@ -63,7 +63,7 @@ class JsonlSink:
         self._fd: int | None = None
         self._has_final_name = False
         self._is_closed = False
-        self._has_complained = False
+        self._has_warned = False
         self._waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
         self._unwritten = b""  # bytes that were taken from `_waiting`, but are not yet in the file
         self.path: Path | None = None
@@ -88,7 +88,7 @@ class JsonlSink:
         try:
             line = _encode(event).encode() + b"\n"
         except Exception as error:  # an error in telemetry must not end the training
-            self._complain(error)
+            self._warn_once(error)
             return
         if self._is_closed:
             return
@@ -125,7 +125,7 @@ class JsonlSink:
                     self._unwritten = b"".join([self._waiting.popleft() for _ in range(len(self._waiting))])
                 self._unwritten = self._unwritten[os.write(self._fd, self._unwritten) :]
         except OSError as error:
-            self._complain(error)
+            self._warn_once(error)
 
     def _open_or_rename(self, folder: Path, rank: object) -> None:
         """Open this process's file, or rename it once the worker has a rank."""
@@ -149,10 +149,10 @@ class JsonlSink:
             os.close(self._fd)
             self._fd = None
 
-    def _complain(self, error: Exception) -> None:
-        if self._has_complained:
+    def _warn_once(self, error: Exception) -> None:
+        if self._has_warned:
             return
-        self._has_complained = True
+        self._has_warned = True
         log.warning(f"cannot write {self.path or self._folder}, events may be lost: {error}")
 
 
@@ -188,8 +188,8 @@ class Follower:
 
     def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
         """Yield the unread events of a file. Each part is sorted, as a clock that was set back disorders events."""
-        while (more := self._read(path)) is not None:
-            yield from sorted(more, key=time_of)
+        while (chunk_events := self._read(path)) is not None:
+            yield from sorted(chunk_events, key=time_of)
 
     def files(self) -> list[Path]:
         try:

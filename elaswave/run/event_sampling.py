@@ -40,7 +40,7 @@ class _WorkerFile:
         self.status = path.stat()
         self.size = self._last_line_end()
         self.events: dict[int, Event] = {}  # the events read so far, by the offsets of their lines
-        self.bytes_taken = 0  # bytes read around changes of members
+        self.bytes_loaded = 0  # bytes read around changes of members
 
     def _read(self, start: int, stop: int) -> bytes:
         """Read a range of the file's bytes; nothing if that fails.
@@ -55,21 +55,21 @@ class _WorkerFile:
 
     def _last_line_end(self) -> int:
         """Return the offset behind the file's last complete line, as the worker may be writing the next one."""
-        least = max(0, self.status.st_size - CHANGE_BYTES_MAX)
-        for stop in range(self.status.st_size, least, -BLOCK_BYTES):
-            start = max(least, stop - BLOCK_BYTES)
+        lowest_offset = max(0, self.status.st_size - CHANGE_BYTES_MAX)
+        for stop in range(self.status.st_size, lowest_offset, -BLOCK_BYTES):
+            start = max(lowest_offset, stop - BLOCK_BYTES)
             if (line_end := self._read(start, stop).rfind(b"\n")) >= 0:
                 return start + line_end + 1
-        return least
+        return lowest_offset
 
     def lines_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, bytes]]:
         """Yield the complete lines that begin at an offset or behind it, each with its offset."""
         position = max(0, offset - 1)  # the byte before tells whether a line begins at the offset
         stop = min(self.size, position + bytes_max)
         is_at_line_start = offset <= 0
-        rest = b""
-        while block := self._read(position + len(rest), min(stop, position + len(rest) + BLOCK_BYTES)):
-            *lines, rest = (rest + block).split(b"\n")
+        partial_line = b""
+        while block := self._read(position + len(partial_line), min(stop, position + len(partial_line) + BLOCK_BYTES)):
+            *lines, partial_line = (partial_line + block).split(b"\n")
             for line in lines:
                 if is_at_line_start:
                     yield position, line
@@ -81,7 +81,7 @@ class _WorkerFile:
         for position, line in self.lines_from(offset, bytes_max):
             yield from ((position, event) for event in parse_lines(line)[0])
 
-    def take(self, offset: int, bytes_max: int) -> None:
+    def load(self, offset: int, bytes_max: int) -> None:
         """Add the events of at most `bytes_max` from an offset on to `events`."""
         self.events.update(self.events_from(offset, bytes_max))
 
@@ -95,7 +95,7 @@ class _WorkerFile:
             low, high = (middle, high) if first is not None and time_of(first[1]) < t else (low, middle)
         return max(0, low - BLOCK_BYTES)
 
-    def take_change(self, view: Event) -> None:
+    def load_around_view_change(self, view: Event) -> None:
         """Add to `events` those around a change of members: from shortly before `view` to the first commits in it."""
         start = self.offset_at(time_of(view))
         epoch = as_integer(view.get("epoch")) or 0
@@ -106,16 +106,16 @@ class _WorkerFile:
             num_commits += event.get("kind") == Kind.STEP_COMMITTED and (as_integer(event.get("epoch")) or 0) >= epoch
             if num_commits == COMMITS_AFTER_CHANGE:
                 break
-        self.bytes_taken += position - start
+        self.bytes_loaded += position - start
 
-    def take_first_commit(self, offset: int) -> None:
+    def load_first_commit(self, offset: int) -> None:
         """Add to `events` the first completed step behind a byte offset, as a sample for the curves."""
         for position, line in self.lines_from(offset, CHANGE_BYTES_MAX):
             if b'"step_committed"' in line or b'"script_step"' in line:
-                self.take(position, len(line) + 2)  # with the newlines before and after it
+                self.load(position, len(line) + 2)  # with the newlines before and after it
                 return
 
-    def take_last(self, kind: Kind, bytes_max: int) -> None:
+    def load_last(self, kind: Kind, bytes_max: int) -> None:
         """Add to `events` the last event of a kind, if it lies within about `bytes_max` of the file's end."""
         for stop in range(self.size, max(0, self.size - bytes_max), -CHANGE_BYTES_MAX):
             start = max(0, stop - CHANGE_BYTES_MAX - BLOCK_BYTES)
@@ -126,7 +126,7 @@ class _WorkerFile:
                 return
 
 
-def skim(follower: Follower) -> list[Event]:
+def sample_events(follower: Follower) -> list[Event]:
     """Return the events that a display needs of a run so far, in order of time; of a long run only a sample.
 
     The sample has all events of nodes; and of workers the first and the last, those around changes of members, and some
@@ -139,33 +139,33 @@ def skim(follower: Follower) -> list[Event]:
     events = _events_of_nodes(follower, files)
     for file in files:
         end_bytes = max(2 * BLOCK_BYTES, ENDS_BYTES * file.size // total_bytes)
-        file.take(0, max(2 * BLOCK_BYTES, end_bytes // 8))
-        file.take(file.size - end_bytes, end_bytes + 1)
+        file.load(0, max(2 * BLOCK_BYTES, end_bytes // 8))
+        file.load(file.size - end_bytes, end_bytes + 1)
         for offset in range(0, file.size, total_bytes // SAMPLES):
-            file.take_first_commit(offset)
+            file.load_first_commit(offset)
         for kind in (Kind.CHECKPOINT, Kind.REPLANNED):
-            file.take_last(kind, SEARCH_BYTES_MAX * file.size // total_bytes)
+            file.load_last(kind, SEARCH_BYTES_MAX * file.size // total_bytes)
     for view in reversed([event for event in events if event.get("kind") == Kind.VIEW]):
-        if sum(file.bytes_taken for file in files) > CHANGES_BYTES_MAX:
+        if sum(file.bytes_loaded for file in files) > CHANGES_BYTES_MAX:
             break
         for file in files:
             # Only workers that were running at that time; a file's time may be rounded down to a second.
             if file.events and time_of(file.events[min(file.events)]) <= time_of(view) <= file.status.st_mtime + 1:
-                file.take_change(view)
+                file.load_around_view_change(view)
     return _merged(events, files)
 
 
 def events_since(follower: Follower, t: float, worker_ids: Collection[str]) -> list[Event]:
     """Return all events of nodes, and those of some workers from a few steps before the time `t` on.
 
-    As with `skim`, the follower goes on with later events.
+    As with `sample_events`, the follower goes on with later events.
     """
     files = _files_of_workers(follower)
     node_events = _events_of_nodes(follower, files)
-    wanted = [file for file in files if file.worker_id in worker_ids]
-    for file in wanted:
-        file.take(file.offset_at(t) - 4 * BLOCK_BYTES, file.size + 1)
-    return _merged(node_events, wanted)
+    selected_files = [file for file in files if file.worker_id in worker_ids]
+    for file in selected_files:
+        file.load(file.offset_at(t) - 4 * BLOCK_BYTES, file.size + 1)
+    return _merged(node_events, selected_files)
 
 
 def _files_of_workers(follower: Follower) -> list[_WorkerFile]:

@@ -9,7 +9,7 @@ from elaswave.base.grouping import grouped
 COUNTS_SHOWN_MAX = 4  # a stage with more workers is shown by its smallest and largest share
 
 
-class Share(NamedTuple):
+class WorkAssignment(NamedTuple):
     """The part of every step that one worker computes."""
 
     rank: int
@@ -18,21 +18,25 @@ class Share(NamedTuple):
     micro_batches: int | None = None  # None if the events don't tell
 
 
-def by_stage(shares: Sequence[Share]) -> list[list[Share]]:
+def by_stage(assignments: Sequence[WorkAssignment]) -> list[list[WorkAssignment]]:
     """Group the workers by stage; a job without stages has a single group."""
-    stages = grouped((share.stage, share) for share in shares if share.stage is not None)
-    return [stages[stage] for stage in sorted(stages)] or [list(shares)]
+    stages = grouped((assignment.stage, assignment) for assignment in assignments if assignment.stage is not None)
+    return [stages[stage] for stage in sorted(stages)] or [list(assignments)]
 
 
-def layers_text(shares: Sequence[Share]) -> str:
+def layers_text(assignments: Sequence[WorkAssignment]) -> str:
     """List the layers by stage, as in `0-4 | 5-7`; the replicas of a stage may be cut differently."""
-    cuts = (sorted({share.layers for share in stage if share.layers}) for stage in by_stage(shares))
-    return " | ".join(" or ".join(map(ranges_text, variants)) for variants in cuts)
+    layers_by_stage = (
+        sorted({assignment.layers for assignment in stage if assignment.layers}) for stage in by_stage(assignments)
+    )
+    return " | ".join(" or ".join(map(ranges_text, variants)) for variants in layers_by_stage)
 
 
-def micro_batches_text(shares: Sequence[Share]) -> str:
+def micro_batches_text(assignments: Sequence[WorkAssignment]) -> str:
     """List the workers' micro-batches by stage, as in `8+8 | 16`."""
-    return " | ".join(_counts_text([share.micro_batches for share in stage]) for stage in by_stage(shares))
+    return " | ".join(
+        _counts_text([assignment.micro_batches for assignment in stage]) for stage in by_stage(assignments)
+    )
 
 
 def _counts_text(counts: Sequence[int | None]) -> str:
@@ -45,19 +49,19 @@ def _counts_text(counts: Sequence[int | None]) -> str:
     return f"{min_to_max(known)} each" if known else "?"
 
 
-def moved_layers(before: Sequence[Share], after: Sequence[Share]) -> list[int]:
+def moved_layers(before: Sequence[WorkAssignment], after: Sequence[WorkAssignment]) -> list[int]:
     """Find the layers that a stage has gained."""
-    held = _stages_and_layers(before)
-    return sorted({layer for _, layer in _stages_and_layers(after) - held}) if held else []
+    before_pairs = _stages_and_layers(before)
+    return sorted({layer for _, layer in _stages_and_layers(after) - before_pairs}) if before_pairs else []
 
 
-def _stages_and_layers(shares: Sequence[Share]) -> set[tuple[int | None, int]]:
+def _stages_and_layers(assignments: Sequence[WorkAssignment]) -> set[tuple[int | None, int]]:
     """Return a pair (stage, layer) for each layer that some worker of a stage holds."""
-    ranges = {(share.stage, layer_range) for share in shares for layer_range in share.layers}
+    ranges = {(assignment.stage, layer_range) for assignment in assignments for layer_range in assignment.layers}
     return {(stage, layer) for stage, layer_range in ranges for layer in range(*layer_range)}
 
 
-def new_plan_line(step: int, before: Sequence[Share], after: Sequence[Share]) -> str:
+def new_plan_line(step: int, before: Sequence[WorkAssignment], after: Sequence[WorkAssignment]) -> str:
     """Tell the plan that holds from a step on, and which layers it has moved."""
     moved = moved_layers(before, after)
     change = f"{numbered('layer', moved)} moved; " if moved else ""

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.training import ROOT, MiniJob, Starter, digests, fault
 
-from elaswave.faults.resource_leaks import left_over
+from elaswave.faults.resource_leaks import find_leaks
 from elaswave.faults.run_record import read_record
 
 EXAMPLES = ROOT / "examples"
@@ -60,7 +60,7 @@ def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starte
         assert len(history.faults) == len(kills)
         assert digests(history) == reference
         assert last in lines(job), job.log()
-        assert list(left_over(read_record(job.folder))) == []
+        assert list(find_leaks(read_record(job.folder))) == []
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from support.training import MiniJob, Starter, digests, history_of
 
 from elaswave.base.clock import Deadline
-from elaswave.faults.external_injector import Nemesis
+from elaswave.faults.external_injector import ExternalInjector
 from elaswave.faults.scenario import Fault, Scenario, What, scenario_toml
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.reports.history import History
@@ -44,16 +44,16 @@ def see_through(job: MiniJob, *faults: Fault) -> History:
     """Run a job with faults from outside."""
     follower = Follower(job.folder)
     recorder = Recorder((JsonlSink(job.folder, node_id="nemesis"),))
-    nemesis = Nemesis(Scenario(fault=faults), job.folder, recorder)
+    external_injector = ExternalInjector(Scenario(fault=faults), job.folder, recorder)
     deadline = Deadline(WAIT_TIMEOUT_S)
     try:
         while job.running:
             assert not deadline.passed(), job.log()
-            nemesis.observe(follower.poll())
+            external_injector.observe(follower.poll())
             found = job.ended(0.02)
             assert found is None or found[2] == 0, job.log()
     finally:
-        nemesis.close()
+        external_injector.close()
         recorder.close()
     return read_history(job.folder)
 

@@ -12,7 +12,7 @@ import pytest
 from support.steady import LAYER_S
 from support.training import MiniJob, Starter, as_soon_as, digests, history_of
 
-from elaswave.faults.coordination import send_order
+from elaswave.faults.coordination import request_faults
 from elaswave.faults.scenario import Fault, Scenario
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.launch.bootstrap import EXIT_FENCED
@@ -95,7 +95,7 @@ def test_a_slow_worker_gets_less_to_do_and_the_bits_stay(
     period = next(period for period in report.throughput.periods if period.first_step == found["step"] + 1)
     assert 3 in period.slow_ranks
     assert all(share.micro_batches is not None for share in period.shares)
-    assert not report.healings
+    assert not report.repairs
     if grid == "replicas":
         share = shares(history, 3)
         assert share[1] == 4
@@ -148,7 +148,7 @@ def test_a_worker_that_comes_while_one_is_slow_learns_of_it(
         def is_known() -> bool:
             return any(event["kind"] == Kind.SLOW and event["target_rank"] == 3 for event in events.poll())
 
-        with as_soon_as(is_known, lambda: send_order(folder, "then", kill)):
+        with as_soon_as(is_known, lambda: request_faults(folder, "then", kill)):
             history = job.wait()
     assert digests(history) == steady
     plans = [one.plan for one in history.recovered if one.lost == [1]]

@@ -21,7 +21,7 @@ def registry_of(*names: str) -> NodeRegistry:
 def test_of_the_nodes_that_are_forgotten_only_connected_ones_are_disconnected():
     registry = registry_of("own", "silent", "lost", "held")
     registry.disconnected(0.0, "lost")
-    registry.update_standings(1e3)
+    registry.update_liveness(1e3)
     assert registry.forget_dead({"held"}) == ["silent"]
     assert registry.nodes.keys() == {"own", "held"}
 

@@ -25,7 +25,7 @@ from elaswave.engines.pipeline.execution.executor import Executor
 from elaswave.engines.pipeline.execution.meter import Meter as LayerTimes
 from elaswave.engines.pipeline.migration import Migration
 from elaswave.engines.pipeline.rechecks import LayersRechecks
-from elaswave.faults.coordination import Orders
+from elaswave.faults.coordination import FaultRequests
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.loop.steps.once import Once
@@ -51,7 +51,7 @@ UNCOUNTED = NOTES | _codes(
     # by how far another thread is
     *(Migration.progress, Migration.await_shard, Migration.finish, Recorder.emit),
     # by the clock
-    *(Orders.new, Newcomer.keep_up),
+    *(FaultRequests.poll, Newcomer.keep_up),
     # by what is installed, and on which machine
     *(_bootstrap._find_and_load, objects._names_of_modules.__wrapped__, Training._build_engine),
 )

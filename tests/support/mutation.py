@@ -29,7 +29,7 @@ def statuses() -> dict[str, str]:
 
 
 def function_of(mutant: str) -> str:
-    """`roster.NodeRegistry.greet` for `elaswave.control.primary.roster.xǁNodeRegistryǁgreet__mutmut_3`."""
+    """`roster.NodeRegistry.gone` for `elaswave.control.primary.roster.xǁNodeRegistryǁgone__mutmut_3`."""
     *_, module, mangled = mutant.partition("__mutmut_")[0].split(".")
     return ".".join([module, *mangled[len("x_") :].split("ǁ")])
 

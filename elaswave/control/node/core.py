@@ -320,7 +320,7 @@ class NodeCore:
                 if self._known_epoch() < message.view.epoch:
                     self._to_primary(now, msg.Resend())
             case msg.Coming():
-                self.workers.coming_changed(message)
+                self.workers.forward_pending_replacements(message)
             case msg.StopJob():
                 self.is_told_to_stop = True
             case msg.Suspect(worker_id=worker_id):
@@ -408,7 +408,7 @@ class NodeCore:
             return
         for earlier in [other for other, (_, held) in self._held_hellos.items() if held.node.node_id == node_id]:
             self._release_hello(earlier)
-        if hello.is_brief and self.coordinator.learns_from(hello):
+        if hello.is_brief and self.coordinator.needs_full_hello(hello):
             self._held_hellos[peer] = host, hello
             return
         if self._peer_of_node.get(node_id) == peer and not hello.is_brief:
@@ -426,7 +426,7 @@ class NodeCore:
         are asked one at a time: all may have the same view and roster, and reading each would take long.
         """
         for peer, (host, hello) in list(self._held_hellos.items()):
-            if self.coordinator is None or not self.coordinator.learns_from(hello):
+            if self.coordinator is None or not self.coordinator.needs_full_hello(hello):
                 self._release_hello(peer)
                 self._on_hello(now, peer, host, hello)
         if any(now - asked_at < self.timeouts.heartbeat_s for asked_at in self._asked_at.values()):
@@ -471,7 +471,9 @@ class NodeCore:
         own_claim = self.coordinator.claim(self.failover.own_address)
         # A lineage is a job's random id, so this claim comes from another job.
         if claim.lineage and own_claim.lineage and claim.lineage != own_claim.lineage:
-            if (claim.epoch, claim.lineage) > (own_claim.epoch, own_claim.lineage) and self._gives_way(now, claim):
+            if (claim.epoch, claim.lineage) > (own_claim.epoch, own_claim.lineage) and self._yields_to_rival(
+                now, claim
+            ):
                 where = f"{claim.address[0]}:{claim.address[1]}"
                 reason = f"another job of this name already runs, with its primary at {where}"
                 self._tell_coordinator(now, Coordinator.end_job, f"{reason}; stop it, or use another --rdzv-id")
@@ -482,7 +484,7 @@ class NodeCore:
             self.failover.lost_primary(now)
             self.failover.claimed(now, claim.address)
 
-    def _gives_way(self, now: float, claim: msg.Claim) -> bool:
+    def _yields_to_rival(self, now: float, claim: msg.Claim) -> bool:
         """Return whether this job should end in favor of a rival job of the same name.
 
         It first waits `RIVAL_GRACE_S` if it may have taken over the rival's checkpoint folder, as the rival then ends

@@ -10,7 +10,7 @@ from elaswave.errors import ElasWaveError, Fenced, LaunchError, ProtocolError, R
 
 RETRY_MIN_S = 0.02
 RETRY_MAX_S = 0.25
-SEED_PATIENCE = 3  # each seed waits this many grace periods longer than the one before it
+GRACE_PERIODS_PER_SEED = 3  # each seed waits this many grace periods longer than the one before it
 PROBLEMS_SHOWN = 4
 DEFERRALS_MAX = 3  # a round ends when so many nodes before this one have answered, or all nodes would dial each other
 SILENT_MAX = 5  # an address that this often accepts a connection and sends nothing is no elaswave node, or hangs
@@ -136,9 +136,11 @@ class Failover:
         self._job_may_run = self._job_may_run or not isinstance(error, ConnectionError | ElasWaveError)
         if isinstance(error, SilentPeer):
             self._silence_counts[address] += 1
-        is_stranger = isinstance(error, ProtocolError) or self._silence_counts[address] >= SILENT_MAX
-        if isinstance(error, RefusedError) or (is_stranger and not self.has_found_primary and not self.former_peers):
-            return explain_stranger(address, error)
+        is_foreign_listener = isinstance(error, ProtocolError) or self._silence_counts[address] >= SILENT_MAX
+        if isinstance(error, RefusedError) or (
+            is_foreign_listener and not self.has_found_primary and not self.former_peers
+        ):
+            return foreign_listener_error(address, error)
         return None
 
     def tick(self, now: float) -> Action | None:
@@ -229,12 +231,12 @@ class Failover:
                 "the job has ended while this node was cut off: its hosts can be reached again, and none runs it. "
                 "`elaswave report` tells whether it has finished; if not, start it again"
             )
-        if now - self._searching_since < self._patience_s:
+        if now - self._searching_since < self._search_timeout_s:
             return None
-        return LaunchError(f"{self._problem} after {self._patience_s:g} s{self._problem_list}; {self._remedy}")
+        return LaunchError(f"{self._problem} after {self._search_timeout_s:g} s{self._problem_list}; {self._remedy}")
 
     @property
-    def _patience_s(self) -> float:
+    def _search_timeout_s(self) -> float:
         """How long a node that is in no job searches for a primary before it gives up."""
         return self.timeouts.rejoin_timeout_s if self.former_peers else self.timeouts.wait_for_workers_s
 
@@ -258,7 +260,10 @@ class Failover:
     @property
     def waits_for(self) -> str:
         """A message for the user that says why the search goes on, and what to do about it."""
-        return f"{self._problem}{self._problem_list}; trying for {self._patience_s:g} s. If this lasts, {self._remedy}"
+        return (
+            f"{self._problem}{self._problem_list}; trying for {self._search_timeout_s:g} s. "
+            f"If this lasts, {self._remedy}"
+        )
 
     def _may_promote(self, waited_s: float) -> bool:
         """Return whether this node may become the primary, after searching for one for `waited_s` in vain.
@@ -273,11 +278,11 @@ class Failover:
         if self.seed_index is None or self.former_peers:
             return False
         is_single_node_job = len(self.seeds) == 1 and self.seeds[0][1] == 0  # port 0, which no other node can find
-        grace_s = self.timeouts.grace_s * (1 + SEED_PATIENCE * self.seed_index)
+        grace_s = self.timeouts.grace_s * (1 + GRACE_PERIODS_PER_SEED * self.seed_index)
         return is_single_node_job or waited_s >= grace_s
 
 
-def explain_stranger(address: msg.Address, error: Exception) -> ElasWaveError:
+def foreign_listener_error(address: msg.Address, error: Exception) -> ElasWaveError:
     """Return the user's error for an address at which something other than a node of this job listens."""
     where = f"{address[0]}:{address[1]}"
     holder = next(iter(getattr(error, "__notes__", ())), "")  # the process that holds the port, if known

@@ -65,7 +65,7 @@ class Worker:
         )
 
 
-def can_do_without(
+def state_survives_without(
     now: float,
     worker: Worker,
     verdict: Evidence,

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View, lost_between
-from elaswave.control.detector import BUSY_FACTOR, Evidence, Timeouts, examine_worker
+from elaswave.control.detector import BUSY_FACTOR, Evidence, Timeouts, detect_worker_failure
 from elaswave.control.node.hangs import SaveStacks, describe_hang
-from elaswave.control.node.worker import Worker, can_do_without
+from elaswave.control.node.worker import Worker, state_survives_without
 from elaswave.control.primary.actions import RecordEvent, Warn
 from elaswave.control.primary.membership import lowest_free
 from elaswave.control.protocol import messages as msg
@@ -98,12 +98,12 @@ class NodeWorkers:
     _last_members: dict[int, str] = field(default_factory=dict)  # by local rank
     _reported_num_starting: int = 0
     _node_as_member: msg.WorkerRecord | None = None  # see `announce`
-    _end: msg.Turned | None = None  # see `end_with`
+    _final_rejection: msg.Turned | None = None  # see `end_with`
     _view: View | None = None
     _first_epochs: dict[str, int] = field(default_factory=dict)  # in which this node has seen each member of that view
     _main: str = ""  # see `msg.Report` for these two
     _no_successor_for: str = ""
-    _awaited: _AwaitedSuccessor | None = None  # the one that this node's launcher is to start
+    _awaited_successor: _AwaitedSuccessor | None = None  # the one that this node's launcher is to start
     _suspect_limit: RateLimit = field(init=False)
 
     def __post_init__(self) -> None:
@@ -204,7 +204,7 @@ class NodeWorkers:
                     worker.progressed_at = now
                 worker.progress = message
                 self._note_progress(worker)
-                worker.ends_script |= worker.is_main and message.stage == msg.RESTS
+                worker.ends_script |= worker.is_main and message.stage == msg.AFTER_TRAINING
             case msg.Holders():
                 worker.holders = message
                 self.holder_ids = message.worker_ids
@@ -219,7 +219,11 @@ class NodeWorkers:
                 self.give_up_successor()
             case msg.Join():
                 worker.join = message
-                if self._awaited is not None and worker.local_rank == self._awaited.local_rank and not worker.is_main:
+                if (
+                    self._awaited_successor is not None
+                    and worker.local_rank == self._awaited_successor.local_rank
+                    and not worker.is_main
+                ):
                     self.give_up_successor()
                 self._on_ready(now, worker)
                 self.report_is_due = True
@@ -253,7 +257,7 @@ class NodeWorkers:
         if worker.rank < 0 or worker.progress.step <= 0:
             return  # it has no state yet
         self.trained_ranks.add(worker.local_rank)
-        if worker.progress.stage == msg.RESTS:  # its script is past the training
+        if worker.progress.stage == msg.AFTER_TRAINING:  # its script is past the training
             for dead in self._dead.values():
                 dead.final_step = dead.final_step or worker.progress.step
 
@@ -261,8 +265,8 @@ class NodeWorkers:
         """Handle a worker that has joined or stands by: turn it away if it comes too late, or record a ready spare."""
         if self.finished or self.leaving:
             self._dismiss(now, worker)
-        elif self._end is not None:
-            self.turn_away(now, replace(self._end, worker_id=worker.worker_id))
+        elif self._final_rejection is not None:
+            self.turn_away(now, replace(self._final_rejection, worker_id=worker.worker_id))
         elif worker.spare:
             self.actions.append(
                 RecordEvent(Spare, what="ready", pid=worker.pid, worker_id=worker.worker_id, local_rank=None)
@@ -333,30 +337,36 @@ class NodeWorkers:
         This must happen before any view tells of the end, as a spare would take the rank at once.
         """
         if worker.is_main and worker.rank >= 0:
-            self._awaited = _AwaitedSuccessor(worker.worker_id, worker.local_rank, now)
+            self._awaited_successor = _AwaitedSuccessor(worker.worker_id, worker.local_rank, now)
 
     def _is_kept_for_successor(self, local_rank: int) -> bool:
         """Return whether this local rank is reserved for the process that replaces the ended main worker."""
-        return self._awaited is not None and self._awaited.local_rank == local_rank
+        return self._awaited_successor is not None and self._awaited_successor.local_rank == local_rank
 
     def give_up_successor(self) -> None:
         """Report that this node won't start the main worker's successor, so that nobody waits for it."""
-        if self._awaited is not None:
-            self._no_successor_for = self._awaited.main
-            self._awaited = None
+        if self._awaited_successor is not None:
+            self._no_successor_for = self._awaited_successor.main
+            self._awaited_successor = None
             self.report_is_due = True
 
     def _follow_succession(self, now: float, view: View) -> None:
         """Store the new view, and update from it whether this node is to start the main worker's successor."""
         self._view = view
         successor = view.successor
-        if successor is None and self._awaited is not None and view.member(self._awaited.main) is None:
-            self._awaited = None
+        if (
+            successor is None
+            and self._awaited_successor is not None
+            and view.member(self._awaited_successor.main) is None
+        ):
+            self._awaited_successor = None
         elif successor is not None and view.main != self._no_successor_for:
             # The successor takes this worker's local rank, so it starts here if that worker is a local one.
-            making_room = self._workers.get(successor.replaces) or self._dead.get(successor.replaces)
-            if making_room is not None and (self._awaited is None or self._awaited.main != view.main):
-                self._awaited = _AwaitedSuccessor(view.main, making_room.local_rank, now)
+            replaced_worker = self._workers.get(successor.replaces) or self._dead.get(successor.replaces)
+            if replaced_worker is not None and (
+                self._awaited_successor is None or self._awaited_successor.main != view.main
+            ):
+                self._awaited_successor = _AwaitedSuccessor(view.main, replaced_worker.local_rank, now)
         self._tell_successor()
 
     def _tell_successor(self) -> None:
@@ -366,7 +376,11 @@ class NodeWorkers:
         """
         view = self._view
         worker = self._workers.get(self._main)
-        is_view_stale = view is not None and self._awaited is not None and view.member(self._awaited.main) is not None
+        is_view_stale = (
+            view is not None
+            and self._awaited_successor is not None
+            and view.member(self._awaited_successor.main) is not None
+        )
         if worker is not None and worker.join is None and not is_view_stale:
             self.actions.append(ToWorker(worker.worker_id, msg.Succession(view=view)))
 
@@ -431,9 +445,9 @@ class NodeWorkers:
         self.actions.append(ToPrimary(failed))
 
     @property
-    def at_rest(self) -> bool:
+    def is_past_training(self) -> bool:
         """Whether the training of a local worker has ended, so that its script may need no other worker any more."""
-        return any(worker.progress.stage == msg.RESTS for worker in self._workers.values())
+        return any(worker.progress.stage == msg.AFTER_TRAINING for worker in self._workers.values())
 
     def has_local_rank(self, worker_id: str) -> bool:
         worker = self._workers.get(worker_id)
@@ -474,7 +488,7 @@ class NodeWorkers:
         self.leaving = True
         self.withdraw(msg.Fate.DEPARTED)
         for worker in list(self._workers.values()):
-            if worker.rank >= 0 and worker.progress.stage == msg.RESTS:  # it is past the training
+            if worker.rank >= 0 and worker.progress.stage == msg.AFTER_TRAINING:  # it is past the training
                 self._record_planned_end(worker, msg.Fate.DEPARTED)
             elif worker.rank >= 0 and not worker.has_ended and at_once:
                 self._dismiss(now, worker)
@@ -484,7 +498,7 @@ class NodeWorkers:
             else:
                 self._dismiss(now, worker)
 
-    def kill_rest(self) -> None:
+    def kill_remaining(self) -> None:
         """Kill the workers that are still in the job, when the time for a planned leave has run out."""
         self.actions += [Kill(worker.pid) for worker in self._workers.values() if not worker.has_ended]
 
@@ -499,7 +513,7 @@ class NodeWorkers:
                     self.actions.append(ToWorker(worker.worker_id, msg.Spares(ready=ready)))
                 worker.rank = rank
                 self._last_members[worker.local_rank] = worker.worker_id
-                self.actions.append(ToWorker(worker.worker_id, msg.news_for(worker.sent_epoch, full, delta)))
+                self.actions.append(ToWorker(worker.worker_id, msg.view_update_for(worker.sent_epoch, full, delta)))
                 worker.sent_epoch = view.epoch
             elif worker.rank >= 0:
                 reason = f"view {view.epoch} does not contain it: {view.reason}"
@@ -517,7 +531,7 @@ class NodeWorkers:
                 if worker.rank < 0:
                     self._dismiss(now, worker)
 
-    def coming_changed(self, coming: msg.Coming) -> None:
+    def forward_pending_replacements(self, coming: msg.Coming) -> None:
         """Tell the local members of a view which of its free ranks will get a replacement, as that has changed."""
         members = [worker for worker in self._workers.values() if worker.sent_epoch == coming.epoch]
         self.actions += [ToWorker(member.worker_id, coming) for member in members if not member.has_ended]
@@ -538,7 +552,7 @@ class NodeWorkers:
 
     def end_with(self, now: float, turned: msg.Turned) -> None:
         """Turn away all workers, and each one that asks to join later, as the job has ended for this node."""
-        self._end = turned
+        self._final_rejection = turned
         self.turn_away(now, turned)
 
     def turn_away(self, now: float, turned: msg.Turned) -> None:
@@ -587,7 +601,9 @@ class NodeWorkers:
             self._check_worker(now, worker)
         for worker_id, start in self._starting.items():
             self._check_start(now, worker_id, start)
-        is_overdue = self._awaited is not None and now - self._awaited.since >= self.timeouts.start_timeout_s
+        is_overdue = (
+            self._awaited_successor is not None and now - self._awaited_successor.since >= self.timeouts.start_timeout_s
+        )
         if is_overdue and self._main not in self._workers:  # one that has connected has its own timeouts
             self.give_up_successor()
         self.report_is_due |= self._num_starting != self._reported_num_starting
@@ -619,11 +635,11 @@ class NodeWorkers:
                 self.actions.append(Kill(worker.pid))
             return
         joined = worker.join is not None or worker.stands_by or worker.ends_script
-        still_s = now - worker.progressed_at
+        no_progress_s = now - worker.progressed_at
         silent = not joined or now - worker.heard_at >= 2 * self.timeouts.heartbeat_s
         if not silent and not worker.is_overdue(now):
             return
-        verdict = examine_worker(
+        verdict = detect_worker_failure(
             self.timeouts,
             stopped=silent and self.is_stopped(worker.pid),
             joined=joined,
@@ -631,18 +647,18 @@ class NodeWorkers:
             silence_s=now - worker.heard_at,
             age_s=now - worker.connected_at,
             awaited=bool(worker.waiters.at(now)),
-            still_s=still_s,
-            patience_s=worker.progress.patience_s,
+            no_progress_s=no_progress_s,
+            hang_timeout_s=worker.progress.patience_s,
             others_overdue=sum(other.is_overdue(now) for other in self._workers.values() if other is not worker),
         )
         if verdict is None or (verdict is Evidence.LEASE and now < worker.may_pause_until):
             return
-        silent_s = still_s if verdict is Evidence.HUNG else now - worker.heard_at
+        silent_s = no_progress_s if verdict is Evidence.HUNG else now - worker.heard_at
         why = str(verdict)
         if verdict is Evidence.HUNG:
             point = f"{worker.progress.stage} of step {worker.progress.step + 1}"
-            why += f" ({still_s:.3g} s since {point} began; elasticity.hang_s is the least limit)"
-        is_needed = silent_s < self.timeouts.longest_pause_s and not can_do_without(
+            why += f" ({no_progress_s:.3g} s since {point} began; elasticity.hang_s is the least limit)"
+        is_needed = silent_s < self.timeouts.longest_pause_s and not state_survives_without(
             now, worker, verdict, self._workers.values(), self._fates, self._view, self.timeouts
         )
         if is_needed or verdict in (Evidence.HUNG, Evidence.LEASE):

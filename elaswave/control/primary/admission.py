@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 from elaswave.base.formatting import counted
 from elaswave.base.topology import View
-from elaswave.control.detector import Standing
+from elaswave.control.detector import NodeLiveness
 from elaswave.control.primary.actions import Send
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.control.primary.membership import MembershipState, Status, changes_in
@@ -26,7 +26,7 @@ from elaswave.control.size import why_too_large
 NEWCOMERS_MAX = 1024  # limit of new nodes whose first request is remembered
 
 
-def _counted_nodes(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> list[KnownNode]:
+def _nodes_counting_for_limit(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> list[KnownNode]:
     """Return the nodes that count towards the job's node limit.
 
     An earlier node of the newcomer's process doesn't count, nor do nodes that are leaving. If all are leaving, they do
@@ -36,14 +36,14 @@ def _counted_nodes(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> 
     live = [
         node
         for node in registry.nodes.values()
-        if registry.standing(now, node) not in (Standing.GONE, Standing.UNKNOWN)
+        if registry.liveness(now, node) not in (NodeLiveness.GONE, NodeLiveness.UNKNOWN)
         and (node.entry.host_id, node.entry.pid, node.entry.started_ticks) != process
     ]
     # A node that is leaving expects no workers.
     return [node for node in live if not node.connected or node.report.expected_workers] or live
 
 
-def _refusal(hello: msg.NodeHello, terms: msg.Terms, nodes: int, primary: msg.NodeEntry) -> str:
+def _node_limit_message(hello: msg.NodeHello, terms: msg.Terms, nodes: int, primary: msg.NodeEntry) -> str:
     """Return the message for a node that can't join because of `--nnodes`."""
     host, port = primary.address
     shown_host = f"[{host}]" if ":" in host else host
@@ -81,7 +81,7 @@ class Admission:
     min_nodes: int = 1  # how many nodes the job needs to form
     open_files: int | None = None  # how many the primary's agent may have
     refused: set[str] = field(default_factory=set)  # ids of the workers that were refused, fenced or dismissed
-    partly_ready_since: dict[str, float] = field(default_factory=dict)  # by new node; see `with_whole_nodes`
+    partly_ready_since: dict[str, float] = field(default_factory=dict)  # by new node; see `with_delayed_joiners`
     _reference: msg.Join | None = None
     _checked: set[str] = field(default_factory=set)
     _first_asked_at: dict[str, float] = field(default_factory=dict)  # when a new node has first asked to join
@@ -108,21 +108,25 @@ class Admission:
         def has_room(nodes: Collection[KnownNode]) -> bool:
             return len(nodes) < limit and not self._why_too_large(hello, nodes)
 
-        if was_admitted or has_room(registry.nodes.values()) or has_room(_counted_nodes(now, hello, registry)):
+        if (
+            was_admitted
+            or has_room(registry.nodes.values())
+            or has_room(_nodes_counting_for_limit(now, hello, registry))
+        ):
             self._first_asked_at.pop(node_id, None)
             return None
         if len(self._first_asked_at) >= NEWCOMERS_MAX:
             del self._first_asked_at[next(iter(self._first_asked_at))]
         first_asked_at = self._first_asked_at.setdefault(node_id, now)
         primary = registry.nodes[registry.primary_id].entry
-        counted_nodes = _counted_nodes(now, hello, registry)
+        counted_nodes = _nodes_counting_for_limit(now, hello, registry)
         if has_room([node for node in counted_nodes if registry.heard_since(node, first_asked_at)]):
             return msg.Redirect(hint=primary.address)
         del self._first_asked_at[node_id]
         if len(counted_nodes) < limit:
             reason = f"this node cannot join: {self._why_too_large(hello, counted_nodes)}"
         else:
-            reason = _refusal(hello, roster.terms, len(counted_nodes), primary)
+            reason = _node_limit_message(hello, roster.terms, len(counted_nodes), primary)
         return msg.Turned(turn=msg.Turn.REFUSED, reason=reason)
 
     def _why_too_large(self, hello: msg.NodeHello, nodes: Collection[KnownNode]) -> str:
@@ -130,8 +134,8 @@ class Admission:
         workers = hello.report.expected_workers + sum([node.report.expected_workers for node in nodes])
         return why_too_large(len(nodes) + 1, workers, self.open_files)
 
-    def with_whole_nodes(self, now: float, state: MembershipState, patience_s: float) -> MembershipState:
-        """Return the state in which the ready workers of a new node wait up to `patience_s` for its other ones.
+    def with_delayed_joiners(self, now: float, state: MembershipState, wait_max_s: float) -> MembershipState:
+        """Return the state in which the ready workers of a new node wait up to `wait_max_s` for its other ones.
 
         The members enter every view, one at each step, so a view for each worker would move state back and forth.
         Nobody waits on a node that has had members, or while the members can't train without newcomers.
@@ -146,7 +150,7 @@ class Admission:
             return state
         if changes_in(state).count(Status.ALIVE) < state.min_workers:
             return state
-        delayed = [state.nodes[node_id] for node_id, at in self.partly_ready_since.items() if now < at + patience_s]
+        delayed = [state.nodes[node_id] for node_id, at in self.partly_ready_since.items() if now < at + wait_max_s]
         return replace(state, waiting=state.waiting | {w.worker_id for node in delayed for w in node.report.workers})
 
     def refuse_incompatible(self, registry: NodeRegistry, *, formed: bool) -> list[Send]:
@@ -204,5 +208,5 @@ class Admission:
 
 def _too_few_without(registry: NodeRegistry, refused: Collection[str], min_nodes: int) -> bool:
     """Return whether the live nodes are enough to form the job, but only with the refused ones."""
-    live = [node_id for node_id, standing in registry.standings.items() if standing is Standing.LIVE]
+    live = [node_id for node_id, liveness in registry.liveness_by_node.items() if liveness is NodeLiveness.LIVE]
     return len(live) >= min_nodes > len(set(live) - set(refused))

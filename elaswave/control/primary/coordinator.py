@@ -172,9 +172,9 @@ class Coordinator:
     _failures: Failures = field(default_factory=Failures)
     _suspect_limit: RateLimit = field(init=False)
     _await_limit: RateLimit = field(default_factory=lambda: RateLimit(WAITERS_MAX, AWAITED_S / 3))
-    _has_news: bool = False  # since the last decision
+    _needs_decision: bool = False  # since the last decision
     _has_new_waits: bool = False
-    _decides_from: float = field(init=False)  # earliest time of the next decision
+    _next_decision_at: float = field(init=False)  # earliest time of the next decision
     ended: bool = False
 
     def __post_init__(self, now: float, lineage: str, view: View | None, roster: msg.Roster | None) -> None:
@@ -182,19 +182,19 @@ class Coordinator:
         self.replicated = ReplicatedState(msg.Roster(lineage=lineage, terms=self.limits.terms))
         self._admission = Admission(self.limits.min_nodes, self.limits.open_files)
         self._suspect_limit = RateLimit(1, self.timeouts.heartbeat_s / 4)
-        self._decides_from = now
+        self._next_decision_at = now
         self._registry = NodeRegistry(primary_id=self.node_id, timeouts=self.timeouts)
         self._timers = Timers(self.timeouts, lacks_workers_since=now)
         self._quarantine = Quarantine(young_s=self.timeouts.young_s)
         self._complaints = Complaints(primary_id=self.node_id, timeouts=self.timeouts)
         if roster is not None:
-            self._follow(now, roster)
+            self._adopt_roster(now, roster)
         if view is not None:
             self._start_from(now, view)
 
-    def _follow(self, now: float, roster: msg.Roster) -> None:
+    def _adopt_roster(self, now: float, roster: msg.Roster) -> None:
         """Adopt an earlier primary's roster, and expect its nodes to reconnect."""
-        self.replicated.follow(roster)
+        self.replicated.adopt_roster(roster)
         for entry in roster.nodes:
             self._registry.await_node(now, entry)
 
@@ -210,10 +210,10 @@ class Coordinator:
         """Return when the next decision is due, or None if none is. Leases are checked at every tick."""
         if self.ended:
             return None
-        due = self._decides_from if self._has_news else self._timers.next_deadline
-        return None if due is None else max(due, self._decides_from)
+        due = self._next_decision_at if self._needs_decision else self._timers.next_deadline
+        return None if due is None else max(due, self._next_decision_at)
 
-    def learns_from(self, hello: msg.NodeHello) -> bool:
+    def needs_full_hello(self, hello: msg.NodeHello) -> bool:
         """Return whether a connecting node has a roster or a newer view that this primary needs in full."""
         view = self.replicated.view
         if view is None:
@@ -246,16 +246,16 @@ class Coordinator:
         if (answer := self._admission.answer(now, hello, replicated, self._registry)) is not None:
             return [Send(hello.node.node_id, answer), Drop(hello.node.node_id)]
         if hello.roster is not None and replicated.view is None:
-            self._follow(now, hello.roster)
+            self._adopt_roster(now, hello.roster)
         if hello.view is not None:
             if hello.roster is not None and replicated.view is not None and hello.view.epoch > replicated.view.epoch:
                 replicated.roster = replace(replicated.roster, electorate=hello.roster.electorate)
             self._start_from(now, hello.view)
         entry = self._registry.register(now, hello, host)
         welcome = msg.NodeWelcome(index=entry.index, started=self.started)
-        greeting = self._registry.greet(entry.node_id, replicated.view)
-        self._has_news = True
-        return [Send(entry.node_id, welcome), *greeting]
+        roster_messages = self._registry.roster_for_new_node(entry.node_id, replicated.view)
+        self._needs_decision = True
+        return [Send(entry.node_id, welcome), *roster_messages]
 
     def on_message(self, now: float, node_id: str, message: msg.Message) -> list[Action]:
         """Handle a message from an admitted node. Most are only noted here, and decided on in the next `tick`."""
@@ -267,11 +267,11 @@ class Coordinator:
             return actions
         match message:
             case msg.Pulse(epoch=epoch):
-                self._has_news |= epoch > node.seen_epoch and bool(self.replicated.roster.electorate)
+                self._needs_decision |= epoch > node.seen_epoch and bool(self.replicated.roster.electorate)
                 self._registry.record_seen_epoch(node_id, epoch)
             case msg.Report():
                 node.report = message
-                self._has_news = True
+                self._needs_decision = True
             case msg.StopJob():
                 for other_id, other in self._registry.connected():
                     if not other.is_told_to_stop:  # every node may ask for it
@@ -279,7 +279,7 @@ class Coordinator:
                         actions.append(Send(other_id, message))
             case msg.Resend():
                 node.sent_epoch = msg.NO_EPOCH
-                self._has_news = True
+                self._needs_decision = True
             case msg.Suspect(worker_id=worker_id) if view is not None and worker_id in members:
                 if not view.finished:
                     self._complaints.add(now, worker_id)
@@ -299,20 +299,20 @@ class Coordinator:
 
     def disconnected(self, now: float, node_id: str) -> list[Action]:
         self._registry.disconnected(now, node_id)
-        self._has_news = True
+        self._needs_decision = True
         return []
 
     def gone(self, now: float, node_id: str) -> list[Action]:
         """Record that a node has signed off or its process has ended, so that its workers count as dead."""
         self._registry.gone(node_id)
-        self._has_news = True
+        self._needs_decision = True
         return []
 
     def resumed(self, now: float) -> list[Action]:
         """Restart the timeouts after this process was suspended, as the others' silence doesn't mean that they died."""
         self._registry.resumed(now)
         self._timers.resumed(now)
-        self._has_news = True
+        self._needs_decision = True
         return []
 
     def renew_wait(self, now: float) -> list[Action]:
@@ -323,24 +323,26 @@ class Coordinator:
     def end_job(self, now: float, reason: str) -> list[Action]:
         """End the job as failed, and return the messages that tell all live nodes the reason."""
         actions = list[Action]()
-        self._registry.update_standings(now)
+        self._registry.update_liveness(now)
         self._end(msg.Turn.ENDED, reason, actions)
         return actions
 
     def tick(self, now: float) -> list[Action]:
         """Decide about all events since the last decision, unless it is too early for the next one."""
         actions = list[Action]()
-        if self.ended or now < self._decides_from:
+        if self.ended or now < self._next_decision_at:
             return actions
         delays_newcomers = self._quarantine.waiting or self._admission.partly_ready_since
         is_waiting = self._timers or delays_newcomers or self._complaints.has_overdue(now)
-        has_work = self._has_news or is_waiting or self._registry.standings_changed(now)
+        has_work = self._needs_decision or is_waiting or self._registry.has_liveness_changed(now)
         if has_work or self._has_new_waits:
             workers = sum(len(node.report.workers) for node in self._registry.nodes.values())
-            self._decides_from = now + workers * self.timeouts.decision_gap_s  # a decision's cost grows with the job
+            self._next_decision_at = (
+                now + workers * self.timeouts.decision_gap_s
+            )  # a decision's cost grows with the job
         if self._has_new_waits and self.replicated.view is not None:
             self._look_for_deadlock(now, self.replicated.view, actions)
-        self._has_news = self._has_new_waits = False
+        self._needs_decision = self._has_new_waits = False
         if has_work:
             self._decide(now, actions)
         return actions
@@ -362,7 +364,7 @@ class Coordinator:
 
     def _decide(self, now: float, actions: list[Action]) -> None:
         """Publish the next view if one is due, and update all nodes; end the job if it has waited too long."""
-        self._registry.update_standings(now)
+        self._registry.update_liveness(now)
         if self._timers.is_taking_over(now, awaited=self._registry.awaits_nodes()):
             return
         actions += self._admission.refuse_incompatible(self._registry, formed=self.replicated.view is not None)
@@ -386,8 +388,8 @@ class Coordinator:
             actions += self._registry.distribute_roster(self._roster(), newest)
             actions += self._registry.catch_up(newest)
             if (vacancies := self.replicated.roster.vacancies) and not newest.finished:
-                ranks = membership.coming_ranks(state, newest.members, vacancies)
-                actions += self._registry.distribute_coming(msg.Coming(epoch=newest.epoch, ranks=ranks))
+                ranks = membership.ranks_with_replacement(state, newest.members, vacancies)
+                actions += self._registry.distribute_pending_replacements(msg.Coming(epoch=newest.epoch, ranks=ranks))
             actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
 
     def _current_state(self, now: float, actions: list[Action]) -> MembershipState:
@@ -402,7 +404,7 @@ class Coordinator:
         state = self._complaints.with_unreachable(now, state)
         state, quarantine_events = self._quarantine.with_waiting(now, state)
         actions += quarantine_events
-        state = self._admission.with_whole_nodes(now, state, self.timeouts.siblings_s)
+        state = self._admission.with_delayed_joiners(now, state, self.timeouts.node_ready_wait_s)
         was_minority = self._timers.minority_until is not None
         may_lose_more = self._registry.may_lose_more_nodes(now, self._timers.cut_since)
         state = self._timers.with_due_times(now, state, may_lose_more_nodes=may_lose_more)
@@ -467,9 +469,9 @@ class Coordinator:
         else:
             changes = membership.changes_in(state)
             # A dry run tells whether this side needs the witness file, and so must wait for failing storage.
-            refusal_without_witness, _ = partitions.decide_split(changes, lambda: None)
+            refusal_without_witness, _ = partitions.decide_partition(changes, lambda: None)
             take = partial(self._take_witness, replicated.roster.claims + 1, is_needed=bool(refusal_without_witness))
-            refusal, took_witness = partitions.decide_split(changes, take)
+            refusal, took_witness = partitions.decide_partition(changes, take)
             if refusal:
                 self._end(msg.Turn.FENCED, refusal, actions)  # this side, as the other one may continue
                 return False
@@ -486,7 +488,7 @@ class Coordinator:
         actions += self._registry.distribute_roster(self._roster(), view, evicted_nodes)
         actions += self._registry.catch_up(view, previous)
         self._registry.record_seen_epoch(self.node_id, view.epoch)
-        self._has_news = bool(replicated.roster.electorate)  # decide again: this node alone may confirm the view
+        self._needs_decision = bool(replicated.roster.electorate)  # decide again: this node alone may confirm the view
         return True
 
     def _roster(self) -> msg.Roster:

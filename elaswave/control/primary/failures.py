@@ -21,7 +21,7 @@ from itertools import pairwise
 
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import View, ViewMember, absent_from
-from elaswave.control.detector import AWAITED_S, Standing, Timeouts
+from elaswave.control.detector import AWAITED_S, NodeLiveness, Timeouts
 from elaswave.control.primary.actions import RecordEvent
 from elaswave.control.primary.membership import MembershipState, NodeState, Status, changes_in
 from elaswave.control.protocol.messages import Await, Failed, WorkerRecord
@@ -125,11 +125,10 @@ class Failures:
 
 WorkerLocation = tuple[str, int, int]  # host, index of the node, local rank
 
-FREE_LOSSES = 3  # this many early losses in a row have no consequences
+LOSSES_WITHOUT_BACK_OFF = 3  # this many early losses in a row have no consequences
 BACK_OFF_MIN_S = 2.0
 BACK_OFF_MAX_S = 60.0
-"""The back-off after the first early failure beyond `FREE_LOSSES`, which doubles with each further one, and its
-limit."""
+"""The first back-off, which doubles with each further early failure, and its limit."""
 
 
 def _location_of(node: NodeState, worker: WorkerRecord) -> WorkerLocation:
@@ -138,9 +137,9 @@ def _location_of(node: NodeState, worker: WorkerRecord) -> WorkerLocation:
 
 def back_off_s(losses: int) -> float:
     """Return how long a worker's place stays empty after this many early failures in a row."""
-    if losses <= FREE_LOSSES:
+    if losses <= LOSSES_WITHOUT_BACK_OFF:
         return 0.0
-    doublings = min(losses - FREE_LOSSES - 1, 30)  # more would overflow a float in the end
+    doublings = min(losses - LOSSES_WITHOUT_BACK_OFF - 1, 30)  # more would overflow a float in the end
     return min(BACK_OFF_MAX_S, BACK_OFF_MIN_S * 2.0**doublings)
 
 
@@ -320,7 +319,7 @@ class Complaints:
         """
         if not self._complained_at or state.view is None:
             return state
-        live = {node_id for node_id, node in state.nodes.items() if node.standing is Standing.LIVE}
+        live = {node_id for node_id, node in state.nodes.items() if node.liveness is NodeLiveness.LIVE}
         on_live_nodes = {member.worker_id for member in state.view.members if member.node_id in live}
         overdue = frozenset(
             worker

@@ -13,7 +13,7 @@ from enum import StrEnum
 from elaswave.base.formatting import counted
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
-from elaswave.control.detector import Standing
+from elaswave.control.detector import NodeLiveness
 from elaswave.control.primary.succession import Succession, succession_after
 from elaswave.control.protocol.messages import NodeEntry, Report, Terms, Vacancy, WorkerRecord
 
@@ -24,7 +24,7 @@ REASONS_SHOWN = 8  # of the changes in one view
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeState:
     entry: NodeEntry
-    standing: Standing  # whether it is alive
+    liveness: NodeLiveness  # whether it is alive
     report: Report  # its last one
 
 
@@ -47,7 +47,7 @@ class MembershipState:
     # ids of workers that also count for the quorum, until enough of them have seen the newest view; empty: its members
     # alone decide
     electorate: frozenset[str] = frozenset()
-    witness_decides: bool = False  # see `partitions.decide_split`
+    witness_decides: bool = False  # see `partitions.decide_partition`
 
 
 class Status(StrEnum):
@@ -71,8 +71,8 @@ class Changes:
     electors: Mapping[str, Status] = field(default_factory=dict)
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
-    has_news_of_main: bool = False  # it has become known, or so has that its successor doesn't come
-    witness_decides: bool = False  # see `partitions.decide_split`
+    has_main_changed: bool = False  # it has become known, or so has that its successor doesn't come
+    witness_decides: bool = False  # see `partitions.decide_partition`
     may_diverge: bool = False  # see `_may_diverge`
 
     @property
@@ -82,7 +82,7 @@ class Changes:
 
     @property
     def any(self) -> bool:
-        return bool(self.joiners or self.unreachable or self.addresses or self.has_news_of_main) or any(
+        return bool(self.joiners or self.unreachable or self.addresses or self.has_main_changed) or any(
             status is not Status.ALIVE for status in self.statuses.values()
         )
 
@@ -97,7 +97,7 @@ def changes_in(state: MembershipState) -> Changes:
         return Changes(statuses={}, joiners=())
     statuses = {member.worker_id: status_of(member, state) for member in view.members}
     electors = {worker_id: statuses.get(worker_id, Status.UNKNOWN) for worker_id in state.electorate}
-    of_members = Changes(
+    member_changes = Changes(
         statuses=statuses,
         joiners=(),
         electors=electors,
@@ -105,7 +105,7 @@ def changes_in(state: MembershipState) -> Changes:
         may_diverge=_may_diverge(view, state),
     )
     if view.finished or Status.FINISHED in statuses.values():
-        return of_members
+        return member_changes
     joiners = tuple(
         (node, worker)
         for node, worker in _ready_workers(state)
@@ -114,11 +114,11 @@ def changes_in(state: MembershipState) -> Changes:
     unreachable = frozenset(worker_id for worker_id in state.unreachable if statuses.get(worker_id) is Status.ALIVE)
     addresses = _new_addresses(view, state)
     return replace(
-        of_members,
+        member_changes,
         joiners=joiners,
         unreachable=unreachable,
         addresses=addresses,
-        has_news_of_main=_succession(state, view.members) != (view.main, view.successor),
+        has_main_changed=_succession(state, view.members) != (view.main, view.successor),
     )
 
 
@@ -129,7 +129,7 @@ def _may_diverge(view: View, state: MembershipState) -> bool:
     view, a new primary may not know all nodes, and a node that has ended may have continued as a minority before, while
     this one was suspended.
     """
-    ended_nodes = {node_id for node_id, node in state.nodes.items() if node.standing is Standing.GONE}
+    ended_nodes = {node_id for node_id, node in state.nodes.items() if node.liveness is NodeLiveness.GONE}
     has_lost_node = any(
         member.node_id in ended_nodes and status_of(member, state) is Status.LOST for member in view.members
     )
@@ -142,7 +142,8 @@ def _succession(state: MembershipState, members: Sequence[ViewMember]) -> Succes
     usable_nodes = {
         node_id
         for node_id, node in state.nodes.items()
-        if node.standing is Standing.PENDING or (node.standing is Standing.LIVE and node.report.expected_workers)
+        if node.liveness is NodeLiveness.PENDING
+        or (node.liveness is NodeLiveness.LIVE and node.report.expected_workers)
     }
     return succession_after(state.view, members, reports, usable_nodes)
 
@@ -159,7 +160,7 @@ def _new_addresses(view: View, state: MembershipState) -> dict[str, Mapping[str,
 
 def _live_nodes(state: MembershipState) -> list[NodeState]:
     """Return the live nodes, in the order that determines the first ranks."""
-    live = [node for node in state.nodes.values() if node.standing is Standing.LIVE]
+    live = [node for node in state.nodes.values() if node.liveness is NodeLiveness.LIVE]
     return sorted(live, key=lambda node: node.entry.index)
 
 
@@ -191,14 +192,14 @@ def status_of(member: ViewMember, state: MembershipState) -> Status:
         return Status(str(fate))
     if member.worker_id in state.evicted:
         return Status.LOST
-    match node.standing:
-        case Standing.GONE:
+    match node.liveness:
+        case NodeLiveness.GONE:
             return Status.LOST
-        case Standing.UNKNOWN:
+        case NodeLiveness.UNKNOWN:
             return Status.UNKNOWN
-        case Standing.PENDING:
+        case NodeLiveness.PENDING:
             return Status.ALIVE
-        case Standing.LIVE:
+        case NodeLiveness.LIVE:
             is_reported = any(worker.worker_id == member.worker_id for worker in node.report.workers)
             return Status.ALIVE if is_reported else Status.LOST
 
@@ -285,19 +286,19 @@ def _view_after(old: View, state: MembershipState, changes: Changes) -> View:
         old,
         epoch=state.next_epoch,
         members=members,
-        reason=reason_for(old, state, changes, joined) or _news_of_main(main, members),
+        reason=reason_for(old, state, changes, joined) or _main_change_reason(main, members),
         departed=old.departed | left,
         paused=len(members) < state.min_workers and not (finished or awaits_successor),
         main=main,
         successor=successor,
         finished=finished,
         term=state.term,
-        coming=() if finished else coming_ranks(state, members, still_free),
+        coming=() if finished else ranks_with_replacement(state, members, still_free),
         relinks=old.relinks + bool(changes.unreachable),
     )
 
 
-def _news_of_main(main: str, members: Sequence[ViewMember]) -> str:
+def _main_change_reason(main: str, members: Sequence[ViewMember]) -> str:
     """Return the reason of a view in which only the main worker or its successor changes."""
     if (rank := next((member.rank for member in members if member.worker_id == main), None)) is not None:
         return f"rank {rank} is the main worker"
@@ -349,7 +350,7 @@ def assign_ranks(
     return ranks | {worker.worker_id: next(remaining) for _, worker in joiners if worker.worker_id not in ranks}
 
 
-def coming_ranks(
+def ranks_with_replacement(
     state: MembershipState, members: Sequence[ViewMember], vacancies: Sequence[Vacancy]
 ) -> tuple[int, ...]:
     """Return the free ranks for which a replacement is coming, so that the members can decide to wait for it.
@@ -363,24 +364,24 @@ def coming_ranks(
     reports = {
         node_id: node.report
         for node_id, node in state.nodes.items()
-        if node.standing in (Standing.LIVE, Standing.PENDING)
+        if node.liveness in (NodeLiveness.LIVE, NodeLiveness.PENDING)
     }
     # A retired local rank gets no further process; `retired` has the id of its last worker.
     unreplaced = {worker_id for report in reports.values() for worker_id in report.retired}
-    open_places = Counter(
+    open_slots = Counter(
         {node_id: report.expected_workers - len(report.retired) for node_id, report in reports.items()}
     )
-    open_places.subtract(member.node_id for member in members if member.worker_id not in unreplaced)
+    open_slots.subtract(member.node_id for member in members if member.worker_id not in unreplaced)
     coming = []
     left_to_others = []
     for vacancy in sorted(vacancies, key=lambda vacancy: vacancy.worker_id in unreplaced):
-        if open_places[vacancy.node_id] > 0:
-            open_places[vacancy.node_id] -= 1
+        if open_slots[vacancy.node_id] > 0:
+            open_slots[vacancy.node_id] -= 1
             coming.append(vacancy.rank)
         else:
             left_to_others.append(vacancy.rank)
-    num_further = sum(max(0, places) for places in open_places.values())
-    return tuple(sorted(coming + sorted(left_to_others)[:num_further]))
+    num_unused_slots = sum(max(0, num_slots) for num_slots in open_slots.values())
+    return tuple(sorted(coming + sorted(left_to_others)[:num_unused_slots]))
 
 
 def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[ViewMember]) -> str:
@@ -415,9 +416,9 @@ def _cause_of_absence(member: ViewMember, state: MembershipState) -> str:
         return ": others cannot reach it"
     if node is not None and (evidence := node.report.evidence.get(member.worker_id)):
         return f": {evidence}"
-    if node is None or node.standing is Standing.UNKNOWN:
+    if node is None or node.liveness is NodeLiveness.UNKNOWN:
         return f": node {member.node_id} does not respond"
-    return f": node {member.node_id} has ended" if node.standing is Standing.GONE else ""
+    return f": node {member.node_id} has ended" if node.liveness is NodeLiveness.GONE else ""
 
 
 def lowest_free(taken: Collection[int]) -> int:

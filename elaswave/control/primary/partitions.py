@@ -50,7 +50,7 @@ def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
     return frozenset() if remaining == set(view.worker_ids()) else remaining
 
 
-def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
+def is_seen_by_majority(electorate: frozenset[str], seen: Collection[str]) -> bool:
     """Return whether more than half of the electorate, the members of earlier views, have `seen` the newest view.
 
     Every majority of them then knows that view, so they need no longer count for the quorum.
@@ -68,7 +68,7 @@ def is_eligible_minority(changes: Changes) -> bool:
     return changes.witness_decides and is_needed_by_others and quorum(changes) is Quorum.STOP
 
 
-def decide_split(changes: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
+def decide_partition(changes: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
     """Decide whether this side of a network partition may continue. Only one side may, which prevents split brain.
 
     A majority takes the witness, too, where there is one: the other side may count the members of an older view.

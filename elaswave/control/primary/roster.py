@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.control.detector import Standing, Timeouts, examine_node
+from elaswave.control.detector import NodeLiveness, Timeouts, node_liveness
 from elaswave.control.primary import membership, partitions
 from elaswave.control.primary.actions import Send
 from elaswave.control.primary.membership import JobLimits, MembershipState, NodeState, lowest_free
@@ -17,7 +17,7 @@ class KnownNode:
     report: msg.Report = field(default_factory=msg.Report)
     heard_at: float = 0.0
     disconnected_at: float | None = None
-    patience_s: float = 0.0
+    reconnect_timeout_s: float = 0.0
     gone: bool = False
     sent_epoch: int = msg.NO_EPOCH
     seen_epoch: int = msg.NO_EPOCH
@@ -36,7 +36,9 @@ class NodeRegistry:
     primary_id: str  # node that the primary runs in; alive while connected
     timeouts: Timeouts
     nodes: dict[str, KnownNode] = field(default_factory=dict)  # by node id
-    standings: dict[str, Standing] = field(default_factory=dict)  # of each node, as of the last `update_standings`
+    liveness_by_node: dict[str, NodeLiveness] = field(
+        default_factory=dict
+    )  # of each node, as of the last `update_liveness`
     resumed_at: float = float("-inf")  # when this process last resumed after it was suspended
     _sent_roster: msg.Roster | None = None  # the newest that was sent
     _full_view: msg.NewView | None = None  # one message for all nodes, so that it is packed once
@@ -45,7 +47,7 @@ class NodeRegistry:
         """Add a node that is not known yet as disconnected, and give it `takeover_s` to connect to this primary."""
         if entry.node_id not in self.nodes:
             self.nodes[entry.node_id] = KnownNode(
-                entry=entry, heard_at=now, disconnected_at=now, patience_s=self.timeouts.takeover_s
+                entry=entry, heard_at=now, disconnected_at=now, reconnect_timeout_s=self.timeouts.takeover_s
             )
 
     def await_member(self, now: float, member: ViewMember) -> None:
@@ -65,9 +67,9 @@ class NodeRegistry:
         self.nodes[entry.node_id] = KnownNode(entry, hello.report, heard_at=now, sent_epoch=epoch, seen_epoch=epoch)
         return entry
 
-    def _free_index(self, wished: int) -> int:
+    def _free_index(self, preferred_index: int) -> int:
         taken = {node.entry.index for node in self.nodes.values()}
-        return wished if wished >= 0 and wished not in taken else lowest_free(taken)
+        return preferred_index if preferred_index >= 0 and preferred_index not in taken else lowest_free(taken)
 
     def record_message(self, now: float, node_id: str) -> KnownNode | None:
         """Record that a node was just heard, and return it; None if it is unknown or not connected."""
@@ -82,7 +84,7 @@ class NodeRegistry:
         node = self.nodes.get(node_id)
         if node is not None and node.disconnected_at is None:
             node.disconnected_at = now
-            node.patience_s = self.timeouts.reconnect_s
+            node.reconnect_timeout_s = self.timeouts.reconnect_s
 
     def gone(self, node_id: str) -> None:
         """Record that a node has signed off, or its process has ended."""
@@ -100,30 +102,32 @@ class NodeRegistry:
     def forget_dead(self, member_nodes: set[str]) -> list[str]:
         """Remove dead and unreachable nodes that are not in `member_nodes`; return those that are still connected."""
         still_connected = []
-        for node_id, standing in self.standings.items():
-            if standing in (Standing.GONE, Standing.UNKNOWN) and node_id not in member_nodes:
+        for node_id, liveness in self.liveness_by_node.items():
+            if liveness in (NodeLiveness.GONE, NodeLiveness.UNKNOWN) and node_id not in member_nodes:
                 if self.nodes[node_id].disconnected_at is None:
                     still_connected.append(node_id)
                 del self.nodes[node_id]
         return still_connected
 
-    def update_standings(self, now: float) -> None:
+    def update_liveness(self, now: float) -> None:
         """Decide for each node whether it is live, may still reconnect, is unreachable, or is dead."""
-        self.standings = {node_id: self.standing(now, node) for node_id, node in self.nodes.items()}
+        self.liveness_by_node = {node_id: self.liveness(now, node) for node_id, node in self.nodes.items()}
 
-    def standings_changed(self, now: float) -> bool:
-        """Return whether some node's liveness differs from that at the last `update_standings`, as after a timeout."""
-        return any(self.standing(now, node) is not self.standings.get(node_id) for node_id, node in self.nodes.items())
+    def has_liveness_changed(self, now: float) -> bool:
+        """Return whether some node's liveness differs from that at the last `update_liveness`, as after a timeout."""
+        return any(
+            self.liveness(now, node) is not self.liveness_by_node.get(node_id) for node_id, node in self.nodes.items()
+        )
 
-    def standing(self, now: float, node: KnownNode) -> Standing:
+    def liveness(self, now: float, node: KnownNode) -> NodeLiveness:
         """Return whether a node is live, may still reconnect, is unreachable, or is known to be dead."""
         if node.entry.node_id == self.primary_id and node.connected:
-            return Standing.LIVE
-        return examine_node(
+            return NodeLiveness.LIVE
+        return node_liveness(
             self.timeouts,
             gone=node.gone,
             disconnected_s=None if node.disconnected_at is None else now - node.disconnected_at,
-            patience_s=node.patience_s,
+            reconnect_timeout_s=node.reconnect_timeout_s,
             silence_s=now - node.heard_at,
         )
 
@@ -147,7 +151,9 @@ class NodeRegistry:
 
     def live(self) -> list[tuple[str, KnownNode]]:
         return [
-            (node_id, self.nodes[node_id]) for node_id, standing in self.standings.items() if standing is Standing.LIVE
+            (node_id, self.nodes[node_id])
+            for node_id, liveness in self.liveness_by_node.items()
+            if liveness is NodeLiveness.LIVE
         ]
 
     def connected(self) -> list[tuple[str, KnownNode]]:
@@ -155,7 +161,7 @@ class NodeRegistry:
 
     def awaits_nodes(self) -> bool:
         """Return whether some disconnected node still has time to reconnect."""
-        return any(standing is Standing.PENDING for standing in self.standings.values())
+        return any(liveness is NodeLiveness.PENDING for liveness in self.liveness_by_node.values())
 
     def may_lose_more_nodes(self, now: float, cut_since: float | None) -> bool:
         """Return whether a node that counts as alive is late with its heartbeat, and may soon prove unreachable.
@@ -166,7 +172,8 @@ class NodeRegistry:
         late_s = max(2 * self.timeouts.heartbeat_s, 0.0 if cut_since is None else now - cut_since)
         others = [(node_id, node) for node_id, node in self.nodes.items() if node_id != self.primary_id]
         return self.awaits_nodes() or any(
-            self.standings.get(node_id) is Standing.LIVE and now - node.heard_at > late_s for node_id, node in others
+            self.liveness_by_node.get(node_id) is NodeLiveness.LIVE and now - node.heard_at > late_s
+            for node_id, node in others
         )
 
     def entries(self, member_nodes: Collection[str]) -> tuple[msg.NodeEntry, ...]:
@@ -177,7 +184,7 @@ class NodeRegistry:
         entries = [
             node.entry
             for node_id, node in self.nodes.items()
-            if node.connected or node_id in member_nodes or self.standings[node_id] is Standing.PENDING
+            if node.connected or node_id in member_nodes or self.liveness_by_node[node_id] is NodeLiveness.PENDING
         ]
         return tuple(sorted(entries, key=lambda entry: entry.index))
 
@@ -191,9 +198,9 @@ class NodeRegistry:
         states = {}
         for node_id, node in self.nodes.items():
             admitted = [worker for worker in node.report.workers if worker.worker_id not in refused_ids]
-            is_whole = len(admitted) == len(node.report.workers)
-            report = node.report if is_whole else replace(node.report, workers=tuple(admitted))
-            states[node_id] = NodeState(entry=node.entry, standing=self.standings[node_id], report=report)
+            are_all_admitted = len(admitted) == len(node.report.workers)
+            report = node.report if are_all_admitted else replace(node.report, workers=tuple(admitted))
+            states[node_id] = NodeState(entry=node.entry, liveness=self.liveness_by_node[node_id], report=report)
         return states
 
     def catch_up(self, view: View, old: View | None = None) -> list[Send]:
@@ -213,12 +220,12 @@ class NodeRegistry:
             return []
         if self._full_view is None or self._full_view.view is not view:
             self._full_view = msg.NewView(view=view)
-        news = msg.news_for(node.sent_epoch, self._full_view, delta)
+        update = msg.view_update_for(node.sent_epoch, self._full_view, delta)
         node.sent_epoch = view.epoch
         node.sent_coming = msg.Coming(epoch=view.epoch, ranks=view.coming)
-        return [Send(node.entry.node_id, news)]
+        return [Send(node.entry.node_id, update)]
 
-    def distribute_coming(self, coming: msg.Coming) -> list[Send]:
+    def distribute_pending_replacements(self, coming: msg.Coming) -> list[Send]:
         """Return the messages that tell which free ranks will get a replacement, for all nodes that don't know yet.
 
         Call it after `catch_up`.
@@ -236,7 +243,7 @@ class NodeRegistry:
         member_nodes = nodes_of(view).difference(evicted_nodes)
         return [send for _, node in self.connected() for send in self._send_roster(node, member_nodes, roster, view)]
 
-    def greet(self, node_id: str, view: View | None) -> list[Send]:
+    def roster_for_new_node(self, node_id: str, view: View | None) -> list[Send]:
         """Return the messages that bring the last distributed roster to a node that has just connected."""
         if self._sent_roster is None or view is None:
             return []
@@ -279,7 +286,7 @@ class ReplicatedState:
         self.view = view
         self.members = {member.worker_id: member for member in view.members}
 
-    def follow(self, roster: msg.Roster) -> None:
+    def adopt_roster(self, roster: msg.Roster) -> None:
         """Adopt an earlier primary's roster after a failover, and raise its term, the count of changes of primary.
 
         Of the two rosters' counts of witness files taken, the higher one is kept.
@@ -336,7 +343,7 @@ class ReplicatedState:
         if self.view is None or not self.roster.electorate:
             return
         seen = [member.worker_id for member in self.view.members if member.node_id in informed_nodes]
-        if partitions.seen_by_most(self.roster.electorate, seen):
+        if partitions.is_seen_by_majority(self.roster.electorate, seen):
             self.roster = replace(self.roster, electorate=frozenset())
 
     def roster_with(self, primary: str, nodes: Sequence[msg.NodeEntry]) -> msg.Roster:

@@ -26,17 +26,19 @@ def succession_after(
         reports: the last report of each node, by its id.
         usable_nodes: the nodes that are alive, and are not leaving.
     """
-    named = [worker_id for worker_id in (old and old.main, *(report.main for report in reports.values())) if worker_id]
+    reported_mains = [
+        worker_id for worker_id in (old and old.main, *(report.main for report in reports.values())) if worker_id
+    ]
     member_ids = {member.worker_id for member in members}
-    if (main := next(filter(member_ids.__contains__, named), None)) is not None:
+    if (main := next(filter(member_ids.__contains__, reported_mains), None)) is not None:
         return main, None
     if old is None or not members:
         return "", None
-    main = old.main or next((worker_id for worker_id in named if old.member(worker_id) is not None), "")
+    main = old.main or next((worker_id for worker_id in reported_mains if old.member(worker_id) is not None), "")
     if not main or any(report.no_successor_for == main for report in reports.values()):
         return "", None
-    ended = old.member(main)
-    successor = old.successor if ended is None else Successor(node_id=ended.node_id, replaces=main)
+    ended_main = old.member(main)
+    successor = old.successor if ended_main is None else Successor(node_id=ended_main.node_id, replaces=main)
     if successor is None or successor.node_id not in usable_nodes:
         successor = _in_place_of_another(members, usable_nodes)
     return ("", None) if successor is None else (main, successor)

@@ -222,7 +222,7 @@ class Roster(Message):
     primary: str = ""  # node id of the sender
     nodes: tuple[NodeEntry, ...] = ()  # in the order in which they take over
     claims: int = 0  # how many witness files this job has taken
-    witness_decides: bool = False  # see `primary.partitions.decide_split`; once it is false, it stays so
+    witness_decides: bool = False  # see `primary.partitions.decide_partition`; once it is false, it stays so
     vacancies: tuple[Vacancy, ...] = ()  # ranks that wait for a replacement
     term: int = 0  # how often the primary has changed
     # workers that also count for the quorum after a partition, see `primary.membership.MembershipState`
@@ -288,7 +288,7 @@ class Claim(Message):
     epoch: int
 
 
-RESTS = "rest"  # stage of a worker whose script is behind a training: it has no step to finish
+AFTER_TRAINING = "rest"  # stage of a worker whose script is behind a training: it has no step to finish
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -436,20 +436,20 @@ def delta_between(old: View, new: View) -> NewView:
     before = {member.worker_id: member for member in old.members}
     after = {member.worker_id: member for member in new.members}
     # A changed member is sent as gone and new. Addresses are compared apart, as `==` ignores them.
-    moved = {
+    changed = {
         worker_id
         for worker_id in before.keys() & after.keys()
         if (before[worker_id], before[worker_id].address) != (after[worker_id], after[worker_id].address)
     }
     return NewView(
         base_epoch=old.epoch,
-        gone=tuple(sorted((before.keys() - after.keys()) | moved)),
-        new=tuple([member for member in new.members if member.worker_id not in before or member.worker_id in moved]),
+        gone=tuple(sorted((before.keys() - after.keys()) | changed)),
+        new=tuple([member for member in new.members if member.worker_id not in before or member.worker_id in changed]),
         view=replace(new, members=(), departed=new.departed - old.departed),
     )
 
 
-def news_for(known_epoch: int, full: NewView, delta: NewView | None) -> NewView:
+def view_update_for(known_epoch: int, full: NewView, delta: NewView | None) -> NewView:
     """Return the message that brings a peer from view `known_epoch` to the newest: `delta` if it fits, else `full`."""
     return delta if delta is not None and delta.base_epoch == known_epoch else full
 

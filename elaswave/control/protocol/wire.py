@@ -215,11 +215,11 @@ class Channel:
             if len(self._buffer) < end:
                 break
             tag = bytes(self._buffer[start + _LENGTH_BYTES : start + _HEAD_BYTES])
-            body = start + _HEAD_BYTES
-            text = bytes(self._buffer[body:end])
-            if not hmac.compare_digest(tag, tags.next(text)):
+            body_start = start + _HEAD_BYTES
+            body = bytes(self._buffer[body_start:end])
+            if not hmac.compare_digest(tag, tags.next(body)):
                 raise AuthenticationError("frame authentication failed: it was altered, replayed or out of order")
-            messages.append(unpack(text))
+            messages.append(unpack(body))
             start = end
         del self._buffer[:start]
         return messages

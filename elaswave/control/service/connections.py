@@ -28,8 +28,8 @@ from elaswave.run.event_fields import Error
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
-PROOF_TIMEOUT_S = 5.0  # how long a connection may take to authenticate and send its hello
-WORKER_PROOF_TIMEOUT_S = 120.0  # the same for a process of this user, which may wait for a core, and doesn't dial again
+HELLO_TIMEOUT_S = 5.0  # how long a connection may take to authenticate and send its hello
+WORKER_HELLO_TIMEOUT_S = 120.0  # the same for a process of this user, which may wait for a core, and doesn't dial again
 UNIDENTIFIED_MAX = 256  # limit of connections that have not sent a hello, besides one for each other node
 PEERS_MAX = 16_384
 
@@ -88,7 +88,7 @@ class WorkerConnections:
     def close_unidentified(self, now: float) -> None:
         """Close the connections that have not sent a worker's hello in time."""
         for worker in [*self._unidentified]:
-            if now - worker.opened_at > WORKER_PROOF_TIMEOUT_S:
+            if now - worker.opened_at > WORKER_HELLO_TIMEOUT_S:
                 self._close(worker)
 
     def close(self) -> None:
@@ -219,7 +219,7 @@ class _Peer:
     stream: SharedStream
     host: str
     opened_at: float
-    introduced: bool = False
+    has_sent_hello: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -270,7 +270,7 @@ class NodeConnections:
         for peer in [
             candidate
             for candidate in self._peers.values()
-            if not candidate.introduced and now - candidate.opened_at > PROOF_TIMEOUT_S
+            if not candidate.has_sent_hello and now - candidate.opened_at > HELLO_TIMEOUT_S
         ]:
             self.close_peer(peer.key)
         link = self._link
@@ -278,7 +278,7 @@ class NodeConnections:
             silent = SilentPeer("the peer accepts connections but does not answer")
             self._dial_failed(link, TimeoutError("timed out") if link.stream is None else silent)
         if now >= self._next_claim_at:
-            self._next_claim_at = now + self._service.timeouts.claim_s
+            self._next_claim_at = now + self._service.timeouts.claim_interval_s
             self._claim_seeds()
 
     def _listen(self, listener: socket.socket) -> None:
@@ -287,7 +287,7 @@ class NodeConnections:
 
     def _accept(self, sock: socket.socket) -> None:
         """Take another node's connection, to await its hello; close it if there are too many."""
-        unidentified = sum(not peer.introduced for peer in self._peers.values())
+        unidentified = sum(not peer.has_sent_hello for peer in self._peers.values())
         try:
             tune_tcp(sock, self._service.timeouts.suspicion_s)
             host = sock.getpeername()[0]
@@ -310,7 +310,7 @@ class NodeConnections:
     def _read_peer(self, peer: _Peer) -> None:
         def handle(message: msg.Message) -> None:
             self._core.on_peer_message(self._now(), peer.key, peer.host, message)
-            peer.introduced = True
+            peer.has_sent_hello = True
 
         error = self._reactor.receive(peer.stream, handle)
         if isinstance(error, ProtocolError):
@@ -372,8 +372,8 @@ class NodeConnections:
         if link is self._link:
             self.drop_link()
             # Name the process that holds the port, but only in a new node's error, as finding it is slow.
-            is_stranger = self._core.index is None and isinstance(error, ProtocolError | SilentPeer)
-            if is_stranger and (holder := tcp.holder_of(link.address)):
+            is_foreign_listener = self._core.index is None and isinstance(error, ProtocolError | SilentPeer)
+            if is_foreign_listener and (holder := tcp.holder_of(link.address)):
                 error.add_note(holder)
             self._core.dial_failed(self._now(), error)
 

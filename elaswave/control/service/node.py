@@ -104,7 +104,7 @@ class NodeService:
             started_ticks=core.entry.started_ticks,
             listeners=[os.fstat(listener.fileno()).st_ino],
         )
-        self._reactor = reactor.Reactor(after_input=lambda: self._carry_out(core))
+        self._reactor = reactor.Reactor(after_input=lambda: self._execute_actions(core))
         self._node_connections = NodeConnections(self, core, self._reactor, listener)
         self._worker_connections = WorkerConnections(self, core, self._reactor)
         self._thread = threading.Thread(target=self._run, args=(core,), name="elaswave-node", daemon=True)
@@ -175,17 +175,17 @@ class NodeService:
                     now = self.clock.monotonic()
                     self._commands.popleft()(core, now)
                     core.advance(now)
-                    self._carry_out(core)
+                    self._execute_actions(core)
                 has_left = core.workers.has_left
-                self._show_to_other_threads(
+                self._publish_state(
                     view=core.view, error=core.error, finished=core.finished, _index=core.index, _has_left=has_left
                 )
         except BaseException as error:
-            self._show_to_other_threads(error=LaunchError(f"the node's service failed: {error!r}"))
+            self._publish_state(error=LaunchError(f"the node's service failed: {error!r}"))
             raise
         finally:
             core.sign_off(self.clock.monotonic())
-            self._carry_out(core)
+            self._execute_actions(core)
             self._worker_connections.close()
             self._node_connections.close()
             self._reactor.close()
@@ -207,22 +207,22 @@ class NodeService:
             self.oom_kills.poll()
             self._worker_connections.close_unidentified(now)
             self._node_connections.tick(now)
-            self._carry_out(core)
+            self._execute_actions(core)
             core.tick(now)
-            self._carry_out(core)
+            self._execute_actions(core)
 
-    def _show_to_other_threads(self, **state: object) -> None:
+    def _publish_state(self, **state: object) -> None:
         """Set these attributes of the service, and wake the waiting threads if one of them has changed."""
         if any(getattr(self, name) is not value for name, value in state.items()):
             with self._state_changed:
                 vars(self).update(state)
                 self._state_changed.notify_all()
 
-    def _carry_out(self, core: NodeCore) -> None:
+    def _execute_actions(self, core: NodeCore) -> None:
         while core.actions:
-            self._carry_out_action(core.actions.pop(0))
+            self._execute_action(core.actions.pop(0))
 
-    def _carry_out_action(self, action: Action) -> None:
+    def _execute_action(self, action: Action) -> None:
         """Perform the I/O for one decision of the node's state machine, such as a send, a kill or an event."""
         match action:
             case ToWorker(worker_id, message):
@@ -266,8 +266,8 @@ class NodeService:
     @property
     def node_index(self) -> int:
         """The index of this node in the job. Waits until the primary has assigned it, and raises if it never will."""
-        patience_s = self.timeouts.wait_for_workers_s + INDEX_MARGIN_S
-        self.wait(lambda: self._index is not None, Deadline(patience_s), "find the primary")
+        timeout_s = self.timeouts.wait_for_workers_s + INDEX_MARGIN_S
+        self.wait(lambda: self._index is not None, Deadline(timeout_s), "find the primary")
         assert self._index is not None
         return self._index
 
@@ -415,9 +415,9 @@ class NodeService:
         """
         return self._call_in_thread(lambda core, now: core.waits_for) or ""
 
-    def at_rest(self) -> bool:
+    def is_past_training(self) -> bool:
         """Return whether the training of a local worker has ended, while its script goes on."""
-        return bool(self._call_in_thread(lambda core, now: core.workers.at_rest))
+        return bool(self._call_in_thread(lambda core, now: core.workers.is_past_training))
 
     def why_killed(self, worker_id: str) -> str:
         return self._call_in_thread(lambda core, now: core.workers.why_killed(worker_id)) or ""
@@ -448,7 +448,7 @@ class NodeService:
         with contextlib.suppress(ElasWaveError):
             self.wait(lambda: self._has_left, deadline, "leave")
             return
-        self._post_to_thread(lambda core, now: core.workers.kill_rest())
+        self._post_to_thread(lambda core, now: core.workers.kill_remaining())
 
 
 def _save_stacks(saved: SaveStacks) -> None:

@@ -48,7 +48,7 @@ def listen_on_seed(seed: Address) -> socket.socket | None:
             raise
         is_own_name = socket.gethostname() in (host, host.partition(".")[0])  # a pod starts before its name resolves
         return _listen_anywhere(port) if is_own_name else None
-    if _is_exact(host) or not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
+    if _is_ip_or_localhost(host) or not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
         return listener
     listener.close()  # /etc/hosts may map the host's own name to loopback, where no other host can reach it
     return _listen_anywhere(port)
@@ -62,7 +62,7 @@ def _listen_anywhere(port: int) -> socket.socket | None:
     return None
 
 
-def _is_exact(host: str) -> bool:
+def _is_ip_or_localhost(host: str) -> bool:
     """Return whether `host` is an IP address or localhost. Any other name may resolve to loopback on its own host."""
     if host == "localhost":
         return True

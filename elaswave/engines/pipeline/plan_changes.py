@@ -7,7 +7,7 @@ from elaswave.core.member import Member
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
 from elaswave.launch.command import tell_user
 from elaswave.run.event_fields import Replanned
-from elaswave.run.work_assignment import Share, new_plan_line
+from elaswave.run.work_assignment import WorkAssignment, new_plan_line
 
 REPEAT_STEPS = 1000
 
@@ -50,11 +50,11 @@ class PlanNews:
             tell_user(message)
 
 
-def shares_of(plan: Plan, ranks: Sequence[int]) -> list[Share]:
+def shares_of(plan: Plan, ranks: Sequence[int]) -> list[WorkAssignment]:
     """Return each rank's stage, layers and number of micro-batches in a plan, for messages and events."""
     stage_of = plan.stage_of()
     micro_batches = plan.micro_batches
     return [
-        Share(rank, stage_of.get(index), tuple(ranges_of(plan.layers[index])), len(micro_batches[index]))
+        WorkAssignment(rank, stage_of.get(index), tuple(ranges_of(plan.layers[index])), len(micro_batches[index]))
         for index, rank in enumerate(ranks)
     ]

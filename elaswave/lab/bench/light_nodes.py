@@ -153,7 +153,7 @@ class LightNode(NodeService):
             for message in (pulse, *(complaint for complaint in messages if complaint.worker_id != worker_id)):
                 core.workers.on_message(now, worker_id, message)
 
-    def _carry_out_action(self, action: Action) -> None:
+    def _execute_action(self, action: Action) -> None:
         """Carry out a node's action, except kills, and count expelled workers and messages to other nodes."""
         match action:
             case Kill():
@@ -162,7 +162,7 @@ class LightNode(NodeService):
                 self._row[Cell.EXPELLED] += 1
             case ToPeer(_, message) if not isinstance(message, msg.Pulse):
                 self._row[Cell.SENT] += 1
-        super()._carry_out_action(action)
+        super()._execute_action(action)
 
 
 class LightJob:

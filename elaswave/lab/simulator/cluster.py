@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from elaswave.base.topology import View
-from elaswave.control.detector import Standing, Timeouts, examine_node, examine_worker
+from elaswave.control.detector import NodeLiveness, Timeouts, detect_worker_failure, node_liveness
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view, vacancies_after
 from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
 from elaswave.control.size import SUPPORTED_NODES, SUPPORTED_WORKERS, why_too_large
@@ -123,9 +123,9 @@ def _seen(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
     """Return whether the detector has noticed a failure of this kind `passed_s` seconds after it happened."""
     if kind is FailureKind.RACK_DOWN:
         patience_s = timeouts.reconnect_s
-        standing = examine_node(timeouts, disconnected_s=passed_s, patience_s=patience_s, silence_s=passed_s)
-        return standing is Standing.UNKNOWN
-    return kind is not FailureKind.HANGS or examine_worker(timeouts, silence_s=passed_s) is not None
+        liveness = node_liveness(timeouts, disconnected_s=passed_s, reconnect_timeout_s=patience_s, silence_s=passed_s)
+        return liveness is NodeLiveness.UNKNOWN
+    return kind is not FailureKind.HANGS or detect_worker_failure(timeouts, silence_s=passed_s) is not None
 
 
 class ControlPlane:
@@ -140,7 +140,7 @@ class ControlPlane:
         self._nodes = {
             f"node {number}": NodeState(
                 entry=NodeEntry(node_id=f"node {number}", host_id=f"node {number}", index=number),
-                standing=Standing.LIVE,
+                liveness=NodeLiveness.LIVE,
                 report=Report(expected_workers=len(ranks), workers=tuple(self._record(rank) for rank in ranks)),
             )
             for number, ranks in enumerate(nodes)
@@ -157,7 +157,7 @@ class ControlPlane:
             node = self._nodes[name]
             left = tuple(worker for worker in node.report.workers if worker.worker_id not in gone)
             report = replace(node.report, workers=left, fates={} if down else dict.fromkeys(gone, Fate.LOST))
-            self._nodes[name] = replace(node, standing=Standing.UNKNOWN if down else node.standing, report=report)
+            self._nodes[name] = replace(node, liveness=NodeLiveness.UNKNOWN if down else node.liveness, report=report)
         return self._next(now_s)
 
     def join(self, ranks: Iterable[int], now_s: float) -> View:
@@ -167,7 +167,7 @@ class ControlPlane:
             name = f"node {self._cluster.node_of(rank)}"
             node = self._nodes[name]
             report = replace(node.report, workers=(*node.report.workers, self._record(rank)))
-            self._nodes[name] = replace(node, standing=Standing.LIVE, report=report)
+            self._nodes[name] = replace(node, liveness=NodeLiveness.LIVE, report=report)
         return self._next(now_s)
 
     def _next(self, now_s: float) -> View:

@@ -308,7 +308,7 @@ class ElasticAgent(LocalElasticAgent):
         context.workers.rounds.ask_to_end(notices.forwarded_signal(received), deadline)
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
-        is_at_rest = self._handler.node().at_rest()
+        is_at_rest = self._handler.node().is_past_training()
         self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
         if deadline.passed():
             agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)

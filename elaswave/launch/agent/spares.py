@@ -223,7 +223,7 @@ class Spares:
             self._view_epoch = view.epoch
             self._last_change_s = SYSTEM.monotonic()
         is_settled = SYSTEM.monotonic() - self._last_change_s >= self._delay_s
-        return (is_among_first or is_settled) and not self._ranks.service.at_rest()
+        return (is_among_first or is_settled) and not self._ranks.service.is_past_training()
 
     def _start_if_room(self, copy: socket.socket | None = None) -> None:
         """Start a spare if the node's memory has room for it; with `copy`, adopt the fork at that connection instead.

@@ -345,11 +345,11 @@ class NodeClient(NodeClientCore):
         points = self._pulse.points + 1  # a counter, by whose change the node sees progress
         this_worker.step = step
         self._stack_sent_at.clear()
-        has_rested = self._pulse.stage == msg.RESTS
+        has_rested = self._pulse.stage == msg.AFTER_TRAINING
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
-        # RESTS means "not in a training". The node must learn of such a change before the next heartbeat, as it stops a
-        # resting worker without a checkpoint.
-        if has_rested or stage == msg.RESTS:
+        # The node must learn that a training begins or ends before the next heartbeat, as it stops a resting
+        # worker without a checkpoint.
+        if has_rested or stage == msg.AFTER_TRAINING:
             self._send(self._pulse)
 
     def report_waiting(self, waits: bool) -> None:
@@ -367,7 +367,7 @@ class NodeClient(NodeClientCore):
 
     def report_training_ended(self) -> None:
         """Report that a training has ended, and the script may now take as long as it likes."""
-        self.report_progress(this_worker.step, msg.RESTS)
+        self.report_progress(this_worker.step, msg.AFTER_TRAINING)
 
     def suspect(self, worker_id: str, why: str) -> None:
         """Report that another worker doesn't respond; its node will check it."""

@@ -135,7 +135,7 @@ class SimNode(Process):
         now = self.now()
         self.later(self._tick_s, self._tick)
         if now >= self._claim_at:
-            self._claim_at = now + self.world.timeouts.claim_s
+            self._claim_at = now + self.world.timeouts.claim_interval_s
             self._claim_seeds()
         self.core.tick(now)
         self.carry_out()
@@ -169,7 +169,7 @@ class SimNode(Process):
     # -- what the core wants -----------------------------------------------------------------------------------
 
     def carry_out(self) -> None:
-        """As `NodeService._carry_out`, after every input."""
+        """As `NodeService._execute_actions`, after every input."""
         if self._leads is not (self.core.coordinator is not None):
             self._leads, self.listens_since, self.heard = not self._leads, self.engine.now, set()
         actions = self.core.actions

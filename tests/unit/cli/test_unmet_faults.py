@@ -7,7 +7,7 @@ import pytest
 
 from elaswave.cli.main import main
 from elaswave.faults.coordination import claim
-from elaswave.faults.external_injector import Nemesis
+from elaswave.faults.external_injector import ExternalInjector
 from elaswave.faults.scenario import Fault, Scenario, Victim, load, scenario_toml
 from elaswave.run.event_fields import FaultInjected, Wrong
 from elaswave.run.event_files import JsonlSink
@@ -18,7 +18,7 @@ WRONG = Fault(what="wrong", ranks=(1,), step=3)
 
 
 def missed(folder, *faults):
-    return Nemesis(Scenario(fault=faults), folder, Recorder(())).missed_faults()
+    return ExternalInjector(Scenario(fault=faults), folder, Recorder(())).missed_faults()
 
 
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.stem)

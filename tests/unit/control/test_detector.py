@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.config import Elasticity
-from elaswave.control.detector import Evidence, Standing, Timeouts, examine_node, examine_worker
+from elaswave.control.detector import Evidence, NodeLiveness, Timeouts, detect_worker_failure, node_liveness
 from elaswave.errors import ConfigError
 
 TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0, start_timeout_s=60)
@@ -26,22 +26,22 @@ TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0, start_timeout_s=60)
     ],
 )
 def test_signs_of_workers(signs, evidence):
-    assert examine_worker(TIMEOUTS, **signs) is evidence
+    assert detect_worker_failure(TIMEOUTS, **signs) is evidence
 
 
 @pytest.mark.parametrize(
-    ("signs", "standing"),
+    ("signs", "liveness"),
     [
-        ({}, Standing.LIVE),
-        ({"silence_s": 1.9}, Standing.LIVE),
-        ({"silence_s": 2.0}, Standing.UNKNOWN),
-        ({"disconnected_s": 0.4, "patience_s": 0.5}, Standing.PENDING),
-        ({"disconnected_s": 0.5, "patience_s": 0.5}, Standing.UNKNOWN),
-        ({"disconnected_s": 9, "gone": True}, Standing.GONE),
+        ({}, NodeLiveness.LIVE),
+        ({"silence_s": 1.9}, NodeLiveness.LIVE),
+        ({"silence_s": 2.0}, NodeLiveness.UNKNOWN),
+        ({"disconnected_s": 0.4, "reconnect_timeout_s": 0.5}, NodeLiveness.PENDING),
+        ({"disconnected_s": 0.5, "reconnect_timeout_s": 0.5}, NodeLiveness.UNKNOWN),
+        ({"disconnected_s": 9, "gone": True}, NodeLiveness.GONE),
     ],
 )
-def test_signs_of_nodes(signs, standing):
-    assert examine_node(TIMEOUTS, **signs) is standing
+def test_signs_of_nodes(signs, liveness):
+    assert node_liveness(TIMEOUTS, **signs) is liveness
 
 
 def test_two_heartbeats_a_lease_are_enough_and_fewer_are_not():
@@ -54,19 +54,19 @@ def test_two_heartbeats_a_lease_are_enough_and_fewer_are_not():
 
 def test_a_stopped_worker_misses_two_heartbeats_however_short_the_lease():
     short = Timeouts(heartbeat_s=0.5, suspicion_s=1.0)
-    assert examine_worker(short, stopped=True, silence_s=0.9) is None
-    assert examine_worker(short, stopped=True, silence_s=1.0) is Evidence.STOPPED
+    assert detect_worker_failure(short, stopped=True, silence_s=0.9) is None
+    assert detect_worker_failure(short, stopped=True, silence_s=1.0) is Evidence.STOPPED
 
 
 def test_a_sign_that_is_not_given_says_nothing():
     hasty = Timeouts(heartbeat_s=0.1, suspicion_s=0.2, start_timeout_s=0.2)
-    hanging = {"awaited": True, "still_s": 5.0, "patience_s": 0.5}
-    assert examine_worker(hasty, **hanging) is Evidence.HUNG
+    hanging = {"awaited": True, "no_progress_s": 5.0, "hang_timeout_s": 0.5}
+    assert detect_worker_failure(hasty, **hanging) is Evidence.HUNG
     for missing in hanging:
-        assert examine_worker(hasty, **{name: hanging[name] for name in hanging.keys() - {missing}}) is None
-    assert examine_worker(hasty, joined=False) is None
-    assert examine_node(hasty) is Standing.LIVE
-    assert examine_node(hasty, disconnected_s=0.0) is Standing.UNKNOWN
+        assert detect_worker_failure(hasty, **{name: hanging[name] for name in hanging.keys() - {missing}}) is None
+    assert detect_worker_failure(hasty, joined=False) is None
+    assert node_liveness(hasty) is NodeLiveness.LIVE
+    assert node_liveness(hasty, disconnected_s=0.0) is NodeLiveness.UNKNOWN
 
 
 def test_the_timeouts_are_those_of_the_settings():

@@ -6,13 +6,13 @@ import pytest
 
 from elaswave.control.detector import Timeouts
 from elaswave.control.node.failover import (
-    SEED_PATIENCE,
+    GRACE_PERIODS_PER_SEED,
     SILENT_MAX,
     Dial,
     Failover,
     Promote,
     SilentPeer,
-    explain_stranger,
+    foreign_listener_error,
 )
 from elaswave.control.protocol.messages import NodeEntry, Roster
 from elaswave.errors import (
@@ -226,7 +226,7 @@ def test_each_seed_waits_longer_than_the_one_before_it_from_its_own_start(index)
     failover = Failover(
         now=100.0, node_id="a", own_address=seeds[index], seeds=seeds, seed_index=index, timeouts=timeouts
     )
-    due = 100.0 + 0.5 * (1 + SEED_PATIENCE * index)
+    due = 100.0 + 0.5 * (1 + GRACE_PERIODS_PER_SEED * index)
     assert Promote() not in run(failover, due - 0.25, {})
     assert run(failover, due, {})[-1] == Promote()
 
@@ -275,9 +275,9 @@ def test_each_kind_of_search_gives_up_after_its_own_time():
 )
 def test_who_holds_a_seeds_port_is_named_if_it_is_known(kind, unknown_holder):
     error = kind("x")
-    assert f"h:2 is in use by {unknown_holder}, which" in str(explain_stranger(B, error))
+    assert f"h:2 is in use by {unknown_holder}, which" in str(foreign_listener_error(B, error))
     error.add_note("process 7 (sshd)")
-    assert "h:2 is in use by process 7 (sshd), which" in str(explain_stranger(B, error))
+    assert "h:2 is in use by process 7 (sshd), which" in str(foreign_listener_error(B, error))
 
 
 def test_trouble_with_tls_is_told_with_the_address():

@@ -5,7 +5,7 @@ import itertools
 import pytest
 from support.virtual import World
 
-from elaswave.control.detector import AWAITED_S, Evidence, Timeouts, examine_worker
+from elaswave.control.detector import AWAITED_S, Evidence, Timeouts, detect_worker_failure
 from elaswave.control.primary.failures import WaitGraph, describe_deadlock
 from elaswave.control.protocol.messages import Await, Pulse
 
@@ -13,17 +13,17 @@ from elaswave.control.protocol.messages import Await, Pulse
 @pytest.mark.parametrize(
     ("signs", "hangs"),
     [
-        ({"still_s": 10.0, "patience_s": 10.0}, True),
-        ({"still_s": 9.9, "patience_s": 10.0}, False),
-        ({"still_s": 1e6, "patience_s": 0.0}, False),
-        ({"still_s": 10.0, "patience_s": 10.0, "awaited": False}, False),
-        ({"still_s": 10.0, "patience_s": 10.0, "others_overdue": 2}, False),
-        ({"still_s": 30.0, "patience_s": 10.0, "others_overdue": 2}, True),
-        ({"still_s": 30.0, "patience_s": 10.0, "joined": False}, False),
+        ({"no_progress_s": 10.0, "hang_timeout_s": 10.0}, True),
+        ({"no_progress_s": 9.9, "hang_timeout_s": 10.0}, False),
+        ({"no_progress_s": 1e6, "hang_timeout_s": 0.0}, False),
+        ({"no_progress_s": 10.0, "hang_timeout_s": 10.0, "awaited": False}, False),
+        ({"no_progress_s": 10.0, "hang_timeout_s": 10.0, "others_overdue": 2}, False),
+        ({"no_progress_s": 30.0, "hang_timeout_s": 10.0, "others_overdue": 2}, True),
+        ({"no_progress_s": 30.0, "hang_timeout_s": 10.0, "joined": False}, False),
     ],
 )
 def test_who_hangs(signs: dict, hangs: bool):
-    found = examine_worker(Timeouts(), **{"awaited": True, **signs})
+    found = detect_worker_failure(Timeouts(), **{"awaited": True, **signs})
     assert (found is Evidence.HUNG) is hangs
 
 

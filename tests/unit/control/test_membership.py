@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.topology import LOOPBACK_ONLY, View, ViewMember
-from elaswave.control.detector import Standing
+from elaswave.control.detector import NodeLiveness
 from elaswave.control.primary.membership import (
     REASONS_SHOWN,
     Changes,
@@ -19,7 +19,7 @@ from elaswave.control.primary.membership import (
     lacks_processes,
     next_view,
 )
-from elaswave.control.primary.partitions import Quorum, decide_split, electorate_after, quorum, seen_by_most
+from elaswave.control.primary.partitions import Quorum, decide_partition, electorate_after, is_seen_by_majority, quorum
 from elaswave.control.protocol.messages import (
     Fate,
     Join,
@@ -30,7 +30,7 @@ from elaswave.control.protocol.messages import (
     WorkerRecord,
     apply_delta,
     delta_between,
-    news_for,
+    view_update_for,
 )
 from elaswave.errors import ProtocolError
 
@@ -41,12 +41,12 @@ def record(worker_id, local_rank=0, *, replaces="", member=False):
     )
 
 
-def node(name, workers=(), *, index=0, standing=Standing.LIVE, expected=None, fates=None, coming=0, host=""):
+def node(name, workers=(), *, index=0, liveness=NodeLiveness.LIVE, expected=None, fates=None, coming=0, host=""):
     workers = tuple(record(w, i, member=w.startswith("m")) if isinstance(w, str) else w for i, w in enumerate(workers))
     expected = len(workers) if expected is None else expected
     return NodeState(
         entry=NodeEntry(node_id=name, host_id=name, index=index, address=(host, 1)),
-        standing=standing,
+        liveness=liveness,
         report=Report(workers=workers, expected_workers=expected, fates=fates or {}, coming=coming),
     )
 
@@ -101,22 +101,22 @@ def test_a_worker_its_node_no_longer_lists_is_lost():
 
 
 @pytest.mark.parametrize(
-    ("standing", "expected"),
+    ("liveness", "expected"),
     [
-        (Standing.GONE, Status.LOST),
-        (Standing.UNKNOWN, Status.UNKNOWN),
-        (Standing.PENDING, Status.ALIVE),
-        (Standing.LIVE, Status.ALIVE),
+        (NodeLiveness.GONE, Status.LOST),
+        (NodeLiveness.UNKNOWN, Status.UNKNOWN),
+        (NodeLiveness.PENDING, Status.ALIVE),
+        (NodeLiveness.LIVE, Status.ALIVE),
     ],
 )
-def test_the_standing_of_a_node_decides_over_its_workers(standing, expected):
-    found = changes_in(state(view(member(0, "m0")), node("a", ["m0"], standing=standing)))
+def test_the_standing_of_a_node_decides_over_its_workers(liveness, expected):
+    found = changes_in(state(view(member(0, "m0")), node("a", ["m0"], liveness=liveness)))
     assert found.statuses == {"m0": expected}
 
 
-@pytest.mark.parametrize("standing", list(Standing))
-def test_a_fate_that_the_node_has_reported_stands(standing):
-    found = changes_in(state(view(member(0, "m0")), node("a", [], standing=standing, fates={"m0": Fate.DEPARTED})))
+@pytest.mark.parametrize("liveness", list(NodeLiveness))
+def test_a_fate_that_the_node_has_reported_stands(liveness):
+    found = changes_in(state(view(member(0, "m0")), node("a", [], liveness=liveness, fates={"m0": Fate.DEPARTED})))
     assert found.statuses == {"m0": Status.DEPARTED}
 
 
@@ -203,7 +203,7 @@ def test_known_deaths_do_not_count(alive, lost, unknown, expected):
     ],
 )
 def test_a_split_job_goes_on_once(alive, unknown, witness, goes, took):
-    refusal, took_witness = decide_split(found_with(alive, 0, unknown), lambda: witness)
+    refusal, took_witness = decide_partition(found_with(alive, 0, unknown), lambda: witness)
     assert (refusal == "") is goes
     assert took_witness is took
 
@@ -214,13 +214,13 @@ def test_a_split_job_goes_on_once(alive, unknown, witness, goes, took):
 )
 def test_where_the_witness_decides_nothing_else_does(alive, unknown, may_diverge, witness):
     changes = replace(found_with(alive, 0, unknown), witness_decides=True, may_diverge=may_diverge)
-    refusal, took_witness = decide_split(changes, lambda: witness)
+    refusal, took_witness = decide_partition(changes, lambda: witness)
     assert (refusal == "") is took_witness is (witness is True)
 
 
 @pytest.mark.parametrize("counts", [(0, 2, 0, 0), (1, 2, 0, 2)])
 def test_a_side_that_the_others_do_not_need_leaves_the_witness_alone(counts):
-    refusal, _ = decide_split(replace(voted(*counts), witness_decides=True), pytest.fail)
+    refusal, _ = decide_partition(replace(voted(*counts), witness_decides=True), pytest.fail)
     assert "no quorum" in refusal
 
 
@@ -250,7 +250,7 @@ def test_both_the_members_and_the_electorate_must_agree(counts, expected):
     ("seen", "enough"), [("", False), ("ab", False), ("abc", True), ("abcd", True), ("abxyz", False)]
 )
 def test_more_than_half_of_the_electorate_has_seen_a_view(seen, enough):
-    assert seen_by_most(frozenset("abcd"), seen) is enough
+    assert is_seen_by_majority(frozenset("abcd"), seen) is enough
 
 
 @pytest.mark.parametrize(
@@ -292,8 +292,8 @@ def test_a_view_names_each_change_with_its_cause_and_has_the_newest_addresses():
     newcomer = replace(record("x"), join=Join(address={"at": "here"}))
     nodes = (
         node("a", ["m0", moved, "m2", newcomer], fates={"m3": Fate.DEPARTED}),
-        node("b", ["m5"], index=1, standing=Standing.GONE),
-        node("c", ["m6"], index=2, standing=Standing.UNKNOWN),
+        node("b", ["m5"], index=1, liveness=NodeLiveness.GONE),
+        node("c", ["m6"], index=2, liveness=NodeLiveness.UNKNOWN),
     )
     new, reason = next_view(0, state(old, *nodes, unreachable=frozenset({"m0"}), evicted=frozenset({"m2"})))
     assert new.reason == reason
@@ -326,11 +326,11 @@ def test_earlier_members_count_for_the_quorum_unless_they_have_ended_or_are_the_
 
 
 def test_a_side_that_must_stop_is_told_which_rule_stops_it():
-    assert "and continue without this side" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
-    assert "no quorum: too few members of the previous view" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
-    assert "it reaches 1 workers" in decide_split(voted(1, 2, 3, 1), lambda: None)[0]
-    assert "it reaches 2 workers, and 2 unreachable" in decide_split(voted(2, 2, 1, 2), lambda: None)[0]
-    assert "only half of the workers (2) are reachable" in decide_split(voted(2, 2, 0, 0), lambda: None)[0]
+    assert "and continue without this side" in decide_partition(voted(3, 1, 1, 2), lambda: None)[0]
+    assert "no quorum: too few members of the previous view" in decide_partition(voted(3, 1, 1, 2), lambda: None)[0]
+    assert "it reaches 1 workers" in decide_partition(voted(1, 2, 3, 1), lambda: None)[0]
+    assert "it reaches 2 workers, and 2 unreachable" in decide_partition(voted(2, 2, 1, 2), lambda: None)[0]
+    assert "only half of the workers (2) are reachable" in decide_partition(voted(2, 2, 0, 0), lambda: None)[0]
 
 
 # -- properties ------------------------------------------------------------------------------------------------
@@ -383,7 +383,7 @@ def test_a_view_tells_which_ranks_are_to_come_back(expected, workers, coming):
 
 def test_nobody_comes_back_to_a_node_that_is_gone_or_to_a_job_that_is_done():
     old = view(member(0, "m0"), member(1, "m1", "b"))
-    gone = {"a": node("a", ["m0"]), "b": node("b", [], standing=Standing.GONE, expected=1)}
+    gone = {"a": node("a", ["m0"]), "b": node("b", [], liveness=NodeLiveness.GONE, expected=1)}
     done = {"a": node("a", ["m0"]), "b": node("b", [], expected=1, fates={"m1": Fate.FINISHED})}
     for nodes in (gone, done):
         after, _ = next_view(0.0, MembershipState(view=old, nodes=nodes, next_epoch=6))
@@ -433,5 +433,5 @@ def test_who_has_the_last_view_is_told_the_difference_alone():
     new = replace(old, epoch=6, members=old.members[:1])
     delta = delta_between(old, new)
     full = NewView(view=new)
-    assert news_for(5, full, delta) is delta
-    assert news_for(4, full, delta) is news_for(5, full, None) is full
+    assert view_update_for(5, full, delta) is delta
+    assert view_update_for(4, full, delta) is view_update_for(5, full, None) is full

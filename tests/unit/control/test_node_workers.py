@@ -11,7 +11,7 @@ from elaswave.control.node.hangs import SaveStacks
 from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
 from elaswave.control.primary.actions import RecordEvent, Warn
 from elaswave.control.protocol.messages import (
-    RESTS,
+    AFTER_TRAINING,
     Activate,
     AskPreview,
     Await,
@@ -200,7 +200,7 @@ def test_a_leaving_node_lets_members_finish_their_step_and_needs_nobody_new(node
     node.join("c")
     assert node.done(Turned) == ["c"]
     node.workers.on_message(node.now, "a", Depart())
-    node.workers.kill_rest()
+    node.workers.kill_remaining()
     assert node.done(Kill) == ["b"], "who has left, or was sent away, ends by itself"
 
 
@@ -214,9 +214,9 @@ def test_members_of_a_job_that_waits_are_dismissed_and_do_not_count_as_dead(node
 
 
 def test_a_leaving_node_does_not_wait_for_scripts_behind_their_training(node: Node) -> None:
-    assert not node.workers.at_rest
-    node.workers.on_message(node.now, "a", Pulse(step=9, stage=RESTS))
-    assert node.workers.at_rest
+    assert not node.workers.is_past_training
+    node.workers.on_message(node.now, "a", Pulse(step=9, stage=AFTER_TRAINING))
+    assert node.workers.is_past_training
     node.workers.leave(node.now)
     assert node.done(LeaveSoon) == ["b"]
     assert node.workers.report().fates == {"a": Fate.DEPARTED}
@@ -385,7 +385,7 @@ def test_nobody_is_let_in_after_the_end(node: Node, is_finished: bool, reason: s
 
 def test_the_rest_is_killed_after_what_was_to_be_sent(node: Node):
     node.workers.leave(node.now, is_interrupt=True)
-    node.workers.kill_rest()
+    node.workers.kill_remaining()
     asked = [ToWorker(worker_id, LeaveSoon(is_interrupt=True)) for worker_id in "ab"]
     assert node.workers.actions == [*asked, Kill(ord("a")), Kill(ord("b"))]
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from elaswave.base.topology import Successor, View, ViewMember
-from elaswave.control.detector import Evidence, Standing, Timeouts
+from elaswave.control.detector import Evidence, NodeLiveness, Timeouts
 from elaswave.control.node.workers import NodeWorkers, ToWorker
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view
 from elaswave.control.protocol import messages as msg
@@ -50,7 +50,7 @@ class Job:
             nodes = {
                 name: NodeState(
                     entry=msg.NodeEntry(node_id=name, host_id=name, index=index),
-                    standing=Standing.GONE if name in self.gone else Standing.LIVE,
+                    liveness=NodeLiveness.GONE if name in self.gone else NodeLiveness.LIVE,
                     report=node.report(),
                 )
                 for index, (name, node) in enumerate(self.nodes.items())

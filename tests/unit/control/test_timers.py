@@ -1,7 +1,7 @@
 """How long a primary waits: for nodes that it took over, for changes that may share a view, for missing workers."""
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.control.detector import Standing, Timeouts
+from elaswave.control.detector import NodeLiveness, Timeouts
 from elaswave.control.primary.coordinator import Timers
 from elaswave.control.primary.membership import MembershipState, NodeState
 from elaswave.control.protocol.messages import Join, NodeEntry, Report, WorkerRecord
@@ -11,13 +11,15 @@ MEMBER = ViewMember(rank=0, worker_id="a", node_id="n", host_id="h", pid=1)
 VIEW = View(epoch=1, members=(MEMBER,), reason="")
 
 
-def state(*workers: str, standing: Standing = Standing.LIVE, coming: int = 0, min_workers: int = 1) -> MembershipState:
+def state(
+    *workers: str, liveness: NodeLiveness = NodeLiveness.LIVE, coming: int = 0, min_workers: int = 1
+) -> MembershipState:
     """A job of one member, whose node reports these workers."""
     records = tuple(
         WorkerRecord(worker_id=worker, pid=1, local_rank=0, join=Join(), member=worker == "a") for worker in workers
     )
     report = Report(expected_workers=2, workers=records, coming=coming)
-    node = NodeState(entry=NodeEntry(node_id="n", host_id="h"), standing=standing, report=report)
+    node = NodeState(entry=NodeEntry(node_id="n", host_id="h"), liveness=liveness, report=report)
     return MembershipState(view=VIEW, nodes={"n": node}, min_workers=min_workers)
 
 
@@ -34,7 +36,7 @@ def test_changes_gather_from_the_first_one_on() -> None:
 
 
 def test_a_cut_is_judged_only_once_it_is_clear_who_is_cut_off() -> None:
-    timers, cut = Timers(TIMEOUTS, lacks_workers_since=None), state(standing=Standing.UNKNOWN)
+    timers, cut = Timers(TIMEOUTS, lacks_workers_since=None), state(liveness=NodeLiveness.UNKNOWN)
     assert timers.with_due_times(1.0, cut, may_lose_more_nodes=True).loss_due == 1.125
     assert timers.with_due_times(1.0625, cut, may_lose_more_nodes=True).loss_due == 1.1875
     assert timers.with_due_times(1.125, cut, may_lose_more_nodes=False).loss_due == 1.1875

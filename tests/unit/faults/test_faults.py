@@ -19,9 +19,9 @@ from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults import injector as injecting
 from elaswave.faults.coordination import claim, release
-from elaswave.faults.external_injector import Nemesis
+from elaswave.faults.external_injector import ExternalInjector
 from elaswave.faults.injector import Injector
-from elaswave.faults.run_record import wrong_with
+from elaswave.faults.run_record import validation_problem
 from elaswave.faults.scenario import Fault, Scenario, What, load
 from elaswave.reports.ranks import RankState
 from elaswave.run.events import Kind, Recorder
@@ -186,10 +186,10 @@ def committed(step: int) -> dict[str, object]:
 
 def test_nemesis_signals_the_process_that_holds_the_rank(tmp_path: Path, victim: int) -> None:
     memory = Memory()
-    nemesis = Nemesis(Scenario(fault=(Fault(ranks=(1,), step=3),)), tmp_path, Recorder((memory,)))
-    nemesis.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(1)])
+    external_injector = ExternalInjector(Scenario(fault=(Fault(ranks=(1,), step=3),)), tmp_path, Recorder((memory,)))
+    external_injector.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(1)])
     assert memory.events == []
-    nemesis.observe([committed(2)])
+    external_injector.observe([committed(2)])
     assert os.WTERMSIG(os.waitpid(victim, 0)[1]) == signal.SIGKILL
     assert memory.events[0]["target_pid"] == victim
 
@@ -201,19 +201,21 @@ def test_nemesis_waits_for_a_spare_but_not_forever(
     tmp_path: Path, victim: int, events: list[dict[str, object]], strikes: int
 ) -> None:
     memory = Memory()
-    nemesis = Nemesis(Scenario(fault=(Fault(ranks=(1,), step=3, spare_by=8),)), tmp_path, Recorder((memory,)))
-    nemesis.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(2)])
+    external_injector = ExternalInjector(
+        Scenario(fault=(Fault(ranks=(1,), step=3, spare_by=8),)), tmp_path, Recorder((memory,))
+    )
+    external_injector.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(2)])
     assert memory.events == []
-    nemesis.observe(events)
+    external_injector.observe(events)
     for step in range(3, 10):
-        nemesis.observe([committed(step)])
+        external_injector.observe([committed(step)])
     assert [event["step"] for event in memory.events] == [strikes]
 
 
 def run_steps(tmp_path: Path, rank: int, fault: Fault, monkeypatch, sleep) -> Iterator[int]:
     """Yields each step that a worker has computed; they take no time, and whenever it waits it calls `sleep`."""
     monkeypatch.setattr(injecting, "time", SimpleNamespace(sleep=sleep))
-    monkeypatch.setattr(injecting, "roles", lambda _: [RankState(rank=0), RankState(rank=1, stage=1)])
+    monkeypatch.setattr(injecting, "member_roles", lambda _: [RankState(rank=0), RankState(rank=1, stage=1)])
     probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: rank, Recorder())
     for step in range(1, 10):
         for point in ("forward", "backward", "reduce", "commit"):
@@ -232,10 +234,10 @@ def run_steps(tmp_path: Path, rank: int, fault: Fault, monkeypatch, sleep) -> It
 )
 def test_no_job_outruns_a_fault_from_outside(tmp_path: Path, victim: int, fault: Fault, step: int, monkeypatch) -> None:
     memory = Memory()
-    nemesis = Nemesis(Scenario(fault=(fault,)), tmp_path, Recorder((memory,)))
-    nemesis.run.observe({"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim})
-    for done in run_steps(tmp_path, 1, fault, monkeypatch, sleep=lambda _: nemesis.observe([])):
-        nemesis.run.observe(committed(done))
+    external_injector = ExternalInjector(Scenario(fault=(fault,)), tmp_path, Recorder((memory,)))
+    external_injector.run.observe({"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim})
+    for done in run_steps(tmp_path, 1, fault, monkeypatch, sleep=lambda _: external_injector.observe([])):
+        external_injector.run.observe(committed(done))
     assert [event["step"] for event in memory.events] == [step]
 
 
@@ -263,5 +265,5 @@ def test_a_victim_goes_on_if_no_launcher_watches(tmp_path: Path, monkeypatch) ->
 def test_a_step_without_loss_or_digest_is_told():
     """Of a loop that logs no loss and sums fast."""
     told = {"kind": "step_committed", "t": 1.0, "pid": 1, "worker_id": "a", "epoch": 1, "step": 1, "voted": 1}
-    assert wrong_with(told | {"loss": None, "digest": None}) is None
-    assert wrong_with(told | {"loss": "low", "digest": None}) is not None
+    assert validation_problem(told | {"loss": None, "digest": None}) is None
+    assert validation_problem(told | {"loss": "low", "digest": None}) is not None

@@ -16,8 +16,8 @@ from support.set_clock import SetClock
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
 from elaswave.errors import ConfigError
-from elaswave.faults.coordination import Orders, agree_on_victims, send_order
-from elaswave.faults.external_injector import Nemesis, choose_victims
+from elaswave.faults.coordination import FaultRequests, agree_on_victims, request_faults
+from elaswave.faults.external_injector import ExternalInjector, choose_victims
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
 from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_limits, limits_of, load
@@ -141,9 +141,9 @@ def joined(rank: int, pid: int, node_id: str = "a") -> dict[str, Any]:
     return {"t": 1.0, "kind": Kind.JOINED, "rank": rank, "worker_id": f"w{rank}", "pid": pid, "node_id": node_id}
 
 
-def nemesis(tmp_path: Path, *faults: Fault) -> tuple[Nemesis, Timeline]:
+def external_injector(tmp_path: Path, *faults: Fault) -> tuple[ExternalInjector, Timeline]:
     memory = Timeline()
-    return Nemesis(Scenario(fault=faults), tmp_path, Recorder((memory,)), clock=memory), memory
+    return ExternalInjector(Scenario(fault=faults), tmp_path, Recorder((memory,)), clock=memory), memory
 
 
 def state_of(pid: int) -> str:
@@ -151,7 +151,7 @@ def state_of(pid: int) -> str:
 
 
 def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> None:
-    one, memory = nemesis(tmp_path, Fault(what=What.STOP, ranks=(0,), step=2, for_s=5.0))
+    one, memory = external_injector(tmp_path, Fault(what=What.STOP, ranks=(0,), step=2, for_s=5.0))
     one.observe([joined(0, sleeper), committed(1)])
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
     one.observe([])
@@ -164,7 +164,7 @@ def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> Non
 
 
 def test_who_stops_itself_for_a_while_is_woken_up(tmp_path: Path, sleeper: int) -> None:
-    one, memory = nemesis(tmp_path)
+    one, memory = external_injector(tmp_path)
     os.kill(sleeper, signal.SIGSTOP)
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
     told = {"kind": Kind.FAULT, "what": "stop", "target_pid": sleeper, "phase": "vote", "more": {"for_s": 2, "nth": 3}}
@@ -177,7 +177,7 @@ def test_who_stops_itself_for_a_while_is_woken_up(tmp_path: Path, sleeper: int) 
 
 
 def test_the_agent_that_leads_is_hit(tmp_path: Path, sleeper: int) -> None:
-    one, memory = nemesis(tmp_path, Fault(victim=Victim.COORDINATOR, step=2))
+    one, memory = external_injector(tmp_path, Fault(victim=Victim.COORDINATOR, step=2))
     one.observe([joined(0, 1, "a"), joined(1, 2, "b"), joined(2, 3, "b"), committed(1)])
     assert not memory.events, "nobody is known to lead"
     node = {"t": 1.0, "kind": Kind.NODE, "node_id": "b", "pid": sleeper, "started_ticks": 0}
@@ -192,7 +192,7 @@ def test_the_agent_that_leads_is_hit(tmp_path: Path, sleeper: int) -> None:
 
 
 def test_an_agent_that_outstays_its_notice_is_killed(tmp_path: Path, sleeper: int) -> None:
-    one, memory = nemesis(tmp_path, Fault(what="term", ranks=(0,), step=2, notice_s=5.0))
+    one, memory = external_injector(tmp_path, Fault(what="term", ranks=(0,), step=2, notice_s=5.0))
     os.kill(sleeper, signal.SIGSTOP)
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
     node = {"t": 1.0, "kind": Kind.NODE, "node_id": "a", "pid": sleeper, "started_ticks": 0}
@@ -207,7 +207,7 @@ def test_an_agent_that_outstays_its_notice_is_killed(tmp_path: Path, sleeper: in
 
 
 def test_after_an_event(tmp_path: Path) -> None:
-    one, memory = nemesis(tmp_path, Fault(ranks=(0,), step=3, after=Kind.DEATH, nth=2, delay_s=1.0))
+    one, memory = external_injector(tmp_path, Fault(ranks=(0,), step=3, after=Kind.DEATH, nth=2, delay_s=1.0))
     death = {"t": 1.0, "kind": Kind.DEATH}
     one.observe([joined(0, 2**30), death, death, committed(2)])
     assert not memory.events, "only what happens from that step on counts"
@@ -220,7 +220,7 @@ def test_after_an_event(tmp_path: Path) -> None:
 
 
 def test_in_the_midst_of_a_step(tmp_path: Path, sleeper: int) -> None:
-    one, memory = nemesis(tmp_path, Fault(ranks=(0,), step=3, delay_s=0.5))
+    one, memory = external_injector(tmp_path, Fault(ranks=(0,), step=3, delay_s=0.5))
     one.observe([joined(0, sleeper), committed(2)])
     memory.now += 0.4
     one.observe([])
@@ -234,7 +234,7 @@ def test_in_the_midst_of_a_step(tmp_path: Path, sleeper: int) -> None:
 def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> None:
     def struck(seed: int, name: str) -> list[int]:
         fault = Fault(random=1, seed=seed, until=4000, **cast(Any, {rate: 20}))
-        one, memory = nemesis(tmp_path / name, fault)
+        one, memory = external_injector(tmp_path / name, fault)
         one.observe([joined(rank, 2**30 + rank) for rank in range(3)])
         for step in range(4000):
             memory.now += 1.0
@@ -252,22 +252,24 @@ def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> 
 
 def test_workers_of_a_live_job_take_up_orders(tmp_path: Path) -> None:
     clock = SetClock(100.0)
-    orders = Orders(tmp_path, clock)
-    assert orders.new() == []
-    send_order(tmp_path, "late", Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), phase="vote"), Fault(ranks=(2,)))))
-    assert orders.new() == [], "looks only now and then"
+    orders = FaultRequests(tmp_path, clock)
+    assert orders.poll() == []
+    request_faults(
+        tmp_path, "late", Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), phase="vote"), Fault(ranks=(2,))))
+    )
+    assert orders.poll() == [], "looks only now and then"
     clock.now += 1.0
-    assert [(name, fault.ranks) for name, fault in orders.new()] == [("late.0", (1,)), ("late.1", (2,))]
+    assert [(name, fault.ranks) for name, fault in orders.poll()] == [("late.0", (1,)), ("late.1", (2,))]
     clock.now += 1.0
-    assert orders.new() == []
+    assert orders.poll() == []
 
 
 def test_what_is_timed_from_outside_and_done_inside_is_handed_over(tmp_path: Path) -> None:
-    one, _ = nemesis(tmp_path, Fault(what=What.ERROR, stage=None, random=1, phase="vote", after=Kind.SPARE))
+    one, _ = external_injector(tmp_path, Fault(what=What.ERROR, stage=None, random=1, phase="vote", after=Kind.SPARE))
     one.observe([joined(0, 1), committed(7)])
     one.observe([{"t": 1.0, "kind": Kind.SPARE}])
     assert one.done
-    [(_, order)] = Orders(tmp_path).new()
+    [(_, order)] = FaultRequests(tmp_path).poll()
     assert (order.ranks, order.random, order.after, order.step) == ((0,), None, None, 8)
 
 

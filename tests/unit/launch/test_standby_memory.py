@@ -57,7 +57,7 @@ class Node:
         self.ranks.is_job_finished = False
         self.ranks.is_out_of_memory.return_value = False
         self.ranks.service.view = MagicMock(paused=False, finished=False)
-        self.ranks.service.at_rest.return_value = False
+        self.ranks.service.is_past_training.return_value = False
         self.ranks.service.has_local_rank.return_value = False
         monkeypatch.setenv(spares.DELAY_VARIABLE, "0")
         monkeypatch.setattr(spares, "ROOM_CHECK_S", 0)

@@ -46,16 +46,16 @@ def folder(tmp_path_factory):
 
 def test_a_report_from_folded_steps_finds_the_same(folder):
     history = read_long_history(folder, bytes_min=0)
-    assert history.folded.count > STEPS / 4
+    assert history.compacted.count > STEPS / 4
     report = build_report(history)
-    folded, whole = as_json(report), as_json(build_report(read_history(folder)))
-    steps = folded["steps"]
+    compacted, whole = as_json(report), as_json(build_report(read_history(folder)))
+    steps = compacted["steps"]
     assert (steps["disagreeing_steps"], steps["missing_steps"], steps["duplicate_samples"]) == ([150, 450], [950], 2)
-    for values in (folded, whole):
+    for values in (compacted, whole):
         for key in ("tokens_per_s", "steps_per_s", "tokens_per_s_by_epoch"):
             del values["steps"][key]
-    assert folded.pop("goodput") == pytest.approx(whole.pop("goodput"), abs=1e-3)
-    assert folded == whole
+    assert compacted.pop("goodput") == pytest.approx(whole.pop("goodput"), abs=1e-3)
+    assert compacted == whole
     assert f"of {whole['steps']['number']:,} losses" in page(report)
 
 
@@ -68,7 +68,7 @@ def test_a_sample_shows_the_same_state_and_recoveries_and_then_follows_the_run(f
     with newest.open("a") as file:
         file.write('{"t": 9e9, "kind": "che')
     sampled, whole, follower = LiveRun(), LiveRun(), Follower(folder)
-    sampled.observe_all(event_sampling.skim(follower))
+    sampled.observe_all(event_sampling.sample_events(follower))
     whole.observe_all(Follower(folder).stream())
     assert sampled.event_counts.total() < whole.event_counts.total() / 3
     assert (sampled.summary(), sampled.rank_states) == (whole.summary(), whole.rank_states)

@@ -5,7 +5,7 @@ from support.events import DETECT_GAP_S, NO_PIDS, PHASES_S, START_T, STEP_S, Kil
 
 from elaswave.control.detector import Timeouts
 from elaswave.reports.history import build_history
-from elaswave.reports.mttr import changes, recoveries
+from elaswave.reports.mttr import planned_changes, recoveries
 
 
 def only(run, **kwargs):
@@ -16,7 +16,7 @@ def only(run, **kwargs):
 def test_a_healthy_run_has_no_recovery():
     history = build_history(MadeUpRun().events)
     assert recoveries(history) == ()
-    assert changes(history) == ()
+    assert planned_changes(history) == ()
 
 
 def test_phases_of_the_slowest_survivor_add_up_to_mttr():
@@ -107,7 +107,7 @@ def test_a_new_worker_ends_the_recovery_if_the_last_survivor_dies_in_it():
 def test_a_join_is_a_change_and_no_recovery():
     run = MadeUpRun(kills=[Kill(rank=1, step=5, replaced_at=9)])
     history = build_history(run.events)
-    (change,) = changes(history)
+    (change,) = planned_changes(history)
     assert len(recoveries(history)) == 1
     assert (change.epoch, change.members, change.cause) == (3, 4, "rank 1 joined")
     assert change.stall_s == pytest.approx(0.010, abs=1e-6)

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console as Terminal
 
 from elaswave.cli.report import facts
-from elaswave.faults.run_record import wrong_with
+from elaswave.faults.run_record import validation_problem
 from elaswave.reports.console import PlainProgress
 from elaswave.reports.history import build_history
 from elaswave.reports.live_page import live_part
@@ -57,7 +57,7 @@ def test_a_wait_has_two_lines_however_many_survivors_record_its_end():
     assert [line.text for line in report.history.run.lines][1:] == messages
     assert [text for name, text in facts(report) if name == "wait"] == [f"after step 3: {text}" for text in messages]
     assert page(report).count(END["message"]) == 1
-    assert [wrong_with(event) for event in (BEGIN, END)] == [None, None]
+    assert [validation_problem(event) for event in (BEGIN, END)] == [None, None]
 
 
 def test_the_progress_of_a_worker_does_not_repeat_what_the_wait_prints():

@@ -21,11 +21,11 @@ from elaswave.reports.throughput_text import TERMINAL_ROWS_MAX, period_rows, per
 from elaswave.run import event_sampling
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Recorder
-from elaswave.run.work_assignment import Share
+from elaswave.run.work_assignment import WorkAssignment
 
 
 def two_stages(cut, counts):
-    return [Share(rank, rank % 2, (((0, cut), (cut, 8))[rank % 2],), count) for rank, count in counts.items()]
+    return [WorkAssignment(rank, rank % 2, (((0, cut), (cut, 8))[rank % 2],), count) for rank, count in counts.items()]
 
 
 EVEN = two_stages(4, {0: 4, 1: 4, 2: 4, 3: 4})
@@ -132,7 +132,7 @@ def test_layers_that_move_for_a_straggler_are_no_repair(core):
     core.train(3, 1.0)
     report = report_of(core.events)
     assert rows_of(report)[-1][-1] == "rank 0 back to normal speed; layers 4-5 moved"
-    assert not report.healings
+    assert not report.repairs
 
 
 def test_the_page_names_what_was_repaired(core):
@@ -185,12 +185,12 @@ def test_a_long_run_keeps_its_periods_and_top_its_present_plan(tmp_path, monkeyp
     job.train(350, 1.25)
     folder = write_run(tmp_path, job.events, CONFIG)
     history = read_long_history(folder, bytes_min=0)
-    assert history.folded.count > 350
+    assert history.compacted.count > 350
     assert rows_of(build_report(history)) == rows_of(report_of(job.events))
     monkeypatch.setattr(event_sampling, "WHOLE_BYTES_MAX", 0)
     monkeypatch.setattr(event_sampling, "ENDS_BYTES", 0)
     run = RunState()
-    run.observe_all(event_sampling.skim(Follower(folder)))
+    run.observe_all(event_sampling.sample_events(Follower(folder)))
     assert [slot.micro_batches for slot in run.members] == [3, 4, 5, 4]
 
 
@@ -235,7 +235,7 @@ def test_a_classifier_counts_samples_and_shows_what_it_has_forgotten():
         job.emit("held_out", 1, name="<digits>", loss=1 - accuracy, accuracy=accuracy, samples=300)
         job.train(5, 0.1, tokens=16)
     report = report_of([*job.events, *(event for event in job.events if event["kind"] == "held_out")])
-    assert report.rate_text() == report.history.run.pace.rate_text() == "160 samples/s"
+    assert report.rate_text() == report.history.run.rate_meter.rate_text() == "160 samples/s"
     told = "<digits>: loss 0.4000, accuracy 60.0 % after step 10 (best: 0.1000, 90.0 % after step 5)"
     assert dict(facts(report))["held out"] == told
     assert [result["accuracy"] for result in as_json(report)["held_out"]] == [0.1, 0.9, 0.6]

@@ -129,7 +129,7 @@ def test_a_long_run_whose_steps_are_folded_tells_the_same(tmp_path):
     job = MixedFaults(seed=8, num_steps=2000, fault_rate=0.008)
     folder = write_run(tmp_path, job.events, job.config)
     history = read_long_history(folder, bytes_min=0)
-    assert history.folded.count > 500
+    assert history.compacted.count > 500
     assert any(len(steps) > 150 and steps[0].slowed for steps in true_periods(job))
     check_json(as_json(build_report(history)), job)
 
