@@ -45,6 +45,7 @@ class Timeouts:
     grace_s: float = 1.0
 
     def __post_init__(self) -> None:
+        """Raise ConfigError unless at least two heartbeats fit into the failure detector's timeout."""
         if self.heartbeat_s <= 0 or self.heartbeat_s * 2 > self.suspicion_s:
             raise ConfigError(
                 "elasticity.heartbeat_s",

@@ -23,7 +23,7 @@ class Region(NamedTuple):
 
 
 def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
-    """Choose a bit of the worker's memory by the fault's seed and `salt`, and return the harm that flips it.
+    """Choose a bit of the worker's memory by the fault's seed and `salt`, and return the action that flips it.
 
     The result is None while the worker has no such memory. Raises PeerLost if a snapshot on its way is lost.
     """

@@ -23,10 +23,10 @@ ENTERED = (Kind.JOINED, Kind.RECOVERY, Kind.STEP_COMMITTED)  # events of a worke
 
 class Rule(StrEnum):
     LEDGER = "ledger"  # every micro-batch of every step counts exactly once, and no commit is lost
-    DIGESTS = "digests"  # all tell the same bits, and those of the unharmed run
-    SURVIVORS = "survivors"  # who is not lost keeps rank, process and memory
+    DIGESTS = "digests"  # all workers have the same bits, and those of the run without faults
+    SURVIVORS = "survivors"  # a survivor keeps its rank, process and memory
     VIEWS = "views"  # views follow one another, and all go on in one line of them
-    PRIMARIES = "primaries"  # nobody leads beside another
+    PRIMARIES = "primaries"  # only one primary leads at a time
     DEADLINES = "deadlines"  # nobody waits for longer than it may
     LEFTOVERS = "leftovers"  # no process, socket or shared memory outlives the run
 
@@ -41,14 +41,18 @@ class RuleVerdict:
 def check(
     folder: str | Path, *, reference: Mapping[int, str] | None = None, over: bool = True
 ) -> tuple[RuleVerdict, ...]:
-    """Check a run, also against the `digests` of an unharmed one; if it is `over`, also for what it has left behind."""
+    """Check from a run's events that it kept all guarantees, and return a verdict for each rule.
+
+    `reference` has each step's state digest in a run without faults. If the run is `over`, leaked processes, sockets
+    and shared memory are violations, too.
+    """
     now_t = SYSTEM.wall()
     record = read_record(Path(folder))
     return tuple(_verdicts(record if over else record.until(now_t - WRITE_DELAY_S), reference, over))
 
 
 def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
-    """Yield the verdict of each rule on a run; that about leftover processes only if the run is `over`.
+    """Check each rule on a run's events, and yield its violations; check for leaked processes only if it is `over`.
 
     `reference` has the digest of each step of a run without faults.
     """
@@ -95,7 +99,7 @@ def _accounting_violations(record: RunRecord) -> Iterator[str]:
     ballots: dict[tuple[int, int], dict[str, Event]] = {}
     for worker_id, events in record.workers.items():
         for event in events:
-            if event["kind"] == Kind.BALLOT:  # the last one of an epoch counts: damage may have spoiled one before
+            if event["kind"] == Kind.BALLOT:  # the last one of an epoch counts: an earlier one may be corrupted
                 ballots.setdefault((event["step"], event["epoch"]), {})[worker_id] = event
     layers = max((part[2] for event in record.all(Kind.BALLOT) for part in event["gradients"]), default=0)
     size = record.settings.training.train_batch_size // record.settings.training.micro_batch_size
@@ -255,7 +259,7 @@ def _worker_ids(view: Event) -> set[str]:
 
 
 def _split_brain_violations(epochs_with_commits: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]:
-    """Yield a message wherever the job has split: a view with commits doesn't descend from the previous such view.
+    """Yield a message for each split brain: a membership view with commits doesn't descend from the previous such view.
 
     `epochs_with_commits` has the numbers of the views with commits, and `follows` maps each view to its predecessor.
     """

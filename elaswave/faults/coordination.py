@@ -1,4 +1,4 @@
-"""Files in the run folder through which the processes of a run claim, order and release faults."""
+"""Files in the run folder through which the processes of a run claim, request and release faults."""
 
 import contextlib
 import json
@@ -22,7 +22,7 @@ def _path_of(run_folder: Path, name: str) -> Path:
 
 
 def claim(run_folder: Path, name: int | str, rank: int) -> bool:
-    """Claim a fault for a rank, and return whether this caller is the first of the run to do so.
+    """Claim an injected fault for a rank by creating a marker file; return False if it was claimed before.
 
     So a fault hits a rank once, whatever process holds that rank.
     """
@@ -77,15 +77,16 @@ class FaultRequests:
     """A worker's reader of the scenarios that `request_faults` puts into the run folder."""
 
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
+        """Prepare to poll the run folder for faults that another process asks the workers to inject."""
         self._folder = run_folder / FOLDER / "orders"
         self._clock = clock
         self._seen_files: set[str] = set()
         self._next_poll_s = 0.0
 
     def poll(self) -> list[tuple[str, Fault]]:
-        """Return the faults that were ordered since the last call, with their names.
+        """Return the faults that another process has asked this worker to inject since the last call, with their names.
 
-        The folder is read at most every `POLL_S`.
+        The folder of requests is read at most every `POLL_S`.
         """
         now = self._clock.monotonic()
         if now < self._next_poll_s:

@@ -1,4 +1,4 @@
-"""The outside half of a scenario: follows the state of a run, and injects faults of processes, network and disk."""
+"""Injects faults of processes, network and disk from outside the job, while it follows the events of the run."""
 
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -148,6 +148,7 @@ class ExternalInjector:
                 self._gates[name] = close_gate(self.run_folder, external_fault.awaited_in_step, name)
 
     def _add_to_schedule(self, name: str, fault: Fault) -> None:
+        """Schedule a fault, with its own random generator for the times at which it repeats."""
         self._schedule.append(ScheduledFault(name, fault, Random(f"{fault.seed} {name} when")))
 
     def _adapt_to_unedited_script(self) -> None:
@@ -264,7 +265,7 @@ class ExternalInjector:
         return ranks if ranks and len(ranks) >= num_victims else None
 
     def _request_self_injection(self, fault: Fault, name: str, ranks: tuple[int, ...]) -> None:
-        """Order the victims to inject a fault into themselves, as soon as they read the order."""
+        """Ask the workers at `ranks`, by a file in the run folder, to inject a fault into themselves."""
         due_now = {"ranks": ranks, "step": self.run.step + 1, "nth": 1 if fault.after else fault.nth}
         cleared = ("stage", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
         request = fault.model_copy(update=due_now | dict.fromkeys(cleared) | {"delay_s": 0.0})

@@ -17,7 +17,7 @@ from elaswave.run import event_fields
 from elaswave.run.event_fields import HarmFields
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
 
-if TYPE_CHECKING:  # needs torch, which is imported only where a worker hurts itself
+if TYPE_CHECKING:  # needs torch, which is imported only where a worker injects a fault into itself
     from elaswave.core.member import Member
 
 Refusal = tuple[str, str]  # a key of the fault, and the remedy
@@ -82,6 +82,7 @@ class Limits:
 
 
 def _known_kind(what: str) -> str:
+    """Validate the key `what` of a scenario's fault: return it if it names a kind of fault, or else raise."""
     if what not in KINDS:
         remedy = f"{did_you_mean(what, KINDS)}use one of {', '.join(KINDS)}"
         raise PydanticCustomError("unknown_kind", "{remedy}", {"remedy": remedy})
@@ -158,7 +159,7 @@ class Fault(Section):
     """Whether an agent that is hit is lost."""
 
     def in_worker(self, worker: Worker) -> Harm | None:
-        """Return the harm that the victim does to itself at `phase`, or None if that is not possible yet."""
+        """Return the action by which the victim injects the fault at `phase`; None if that is not possible yet."""
         raise NotImplementedError
 
     @classmethod
@@ -188,13 +189,13 @@ class Fault(Section):
         return None
 
     def refusals(self) -> Iterator[Refusal]:
-        """Yield the keys of this fault that make no sense in any job, each with the remedy."""
+        """Validate the fault on its own: yield each key that makes no sense in any job, with the remedy."""
         yield from self._victim_refusals()
         yield from self._point_refusals()
         yield from self._timing_refusals()
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
-        """Yield the keys of this fault that a job of this size can't satisfy, each with the remedy for the user."""
+        """Validate the fault against the job's size: yield each key that can't be satisfied, with the remedy."""
         yield from index_refusals(
             "ranks", max(self.ranks, default=0) if not self.newcomer else None, job.workers, "workers"
         )
@@ -213,7 +214,7 @@ class Fault(Section):
             yield "what", "would end the job with its only agent: launch with --agents 2 or more"
 
     def refusals_for_engine(self, model_name: str) -> Iterator[Refusal]:
-        """Yield a refusal if the job's engine never reaches this fault's `phase`.
+        """Yield the key `phase` with a remedy if the job's engine never reaches the phase that this fault names.
 
         The launcher of a script can't check this part of `refusals_for`, as only the script chooses an engine.
         """
@@ -267,10 +268,10 @@ class Fault(Section):
         return self._defines("in_worker") and (self.newcomer or self._is_in_step_range(step))
 
     def triggers_at(self, step: int, point: str, nth: int = 1, *, newcomer: bool = False) -> bool:
-        """Return whether a victim acts when it reaches `point` of `step` for the `nth` time.
+        """Return whether a victim injects this fault when it reaches `point` of `step` for the `nth` time.
 
-        Args:
-            newcomer: the victim joined a running job; until its first recovery is complete, it counts from step 1.
+        A point is a part of a step, such as `backward`, or a phase of a recovery. `newcomer` says that the victim has
+        joined a running job; until its first recovery is complete, it counts from step 1.
         """
         if (self.phase or self.default_phase) != point or nth < self.nth or not self._defines("in_worker"):
             return False
@@ -400,7 +401,7 @@ _NOT_IN_EXTRA_FIELDS |= {"after", "delay_s", "every_steps", "every_s", "times"}
 
 
 def index_refusals(key: str, value: int | None, size: int, noun: str) -> Iterator[Refusal]:
-    """Yield a refusal if `value`, an index that counts from 0, is too large for a job with `size` such things."""
+    """Yield the scenario's `key` with an error text if its `value`, an index from 0, is not below `size`."""
     if value is not None and value >= size:
         yield key, f"{_job_size_text(size, noun)}, counted from 0"
 

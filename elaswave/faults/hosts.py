@@ -137,6 +137,7 @@ def _new_namespace() -> int:
     """
 
     def make() -> int:
+        """Move this thread into a new network namespace that forwards packets, and return its descriptor."""
         if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")

@@ -1,4 +1,4 @@
-"""The worker's half of a scenario: injects faults into this worker at an exact point of a step or of a recovery."""
+"""Injects the faults of a scenario into this worker, at an exact point of a step or of a recovery."""
 
 import os
 import time
@@ -63,7 +63,7 @@ class Injector:
         self._awaited = grouped((step, (name, fault)) for name, fault in named if (step := fault.awaited_in_step))
 
     def _add_faults(self, faults: Iterable[tuple[str, Fault]]) -> None:
-        """Take on those of the named faults that a worker injects into itself, and that no outside timing decides."""
+        """Keep the faults that a worker injects into itself at a fixed step, without an external trigger."""
         self._faults += [
             (name, fault) for name, fault in faults if fault.is_self_injected and not fault.is_scheduled_externally
         ]
@@ -77,7 +77,7 @@ class Injector:
     def __call__(self, step: int, point: str, job: Member) -> None:
         """Inject the faults that are due as this worker reaches `point`, a part of `step` or a phase of a recovery.
 
-        It also picks up newly ordered faults, and waits before the reduction for those from outside in this step.
+        It also picks up newly requested faults, and waits before the reduction for those from outside in this step.
         """
         if self._unchecked is not None:
             self._check_engine(job)
@@ -167,7 +167,7 @@ class Injector:
         return self._rank() in self._victims[name]
 
     def _inject(self, name: str, fault: Fault, step: int, point: str, job: Member) -> None:
-        """Claim a fault for this rank, record it, and do its harm, unless it is claimed already or not possible yet."""
+        """Record a fault's event and inject it into this worker, unless it has hit this rank or isn't possible yet."""
         if is_claimed(self._run_folder, name, self._rank()):
             return
         released = lambda: is_released(self._run_folder, name)  # noqa: E731
@@ -222,7 +222,7 @@ def member_roles(job: Member) -> list[RankState]:
 
 
 def open_probe(recorder: Recorder) -> Probe | None:
-    """Return the injector for the faults of this run, as its environment names them; None without a run folder."""
+    """Return this worker's fault injector, with the scenario that the environment names; None without a run folder."""
     path = os.environ.get(FAULTS, "")
     folder = os.environ.get(RUN_FOLDER_VARIABLE)
     if not folder:

@@ -111,6 +111,8 @@ class Raise(Fault):
     what: Literal["error"] = "error"
 
     def in_worker(self, worker: Worker) -> Harm:
+        """Return the action that raises an exception in the worker."""
+
         def fail() -> None:
             raise RuntimeError(f"injected at {self.phase} of step {worker.job.step + 1}")
 
@@ -146,6 +148,7 @@ class Flip(Fault):
         yield from super().refusals()
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
+        """Yield the invalid keys with their remedies, also if the job has no snapshots or doesn't detect bit flips."""
         yield from super().refusals_for(job)
         if self.target is Target.COPY and not (job.copies and job.workers > 1):
             yield "target", "nobody holds snapshots: see snapshot.copies"
@@ -241,7 +244,7 @@ class Hold(Fault):
     """Seconds that the worker waits; a minute if not set. The wait ends early when somebody releases the worker."""
 
     def in_worker(self, worker: Worker) -> Harm:
-        """Return the harm that blocks the worker until somebody releases it, or `for_s` has passed."""
+        """Return the action that blocks the worker until somebody releases it, or `for_s` has passed."""
 
         def wait() -> None:
             deadline = Deadline(self.for_s or HOLD_S)
@@ -264,10 +267,11 @@ class Reset(Fault):
     """Rank at the other end of the connection; all ranks if not set."""
 
     def in_worker(self, worker: Worker) -> Harm:
-        """Return the harm that resets the worker's connection to the rank `peer`, or to all other members."""
+        """Return the action that resets the worker's connection to the rank `peer`, or to all other members."""
         job = worker.job
 
         def reset() -> None:
+            """Reset the worker's sockets to the chosen members of the job."""
             if job.view is None:
                 return
             for member in job.view.members:
@@ -337,12 +341,14 @@ class Cut(Outage):
         return heal
 
     def refusals(self) -> Iterator[Refusal]:
+        """Yield the invalid keys with their remedies, also if `sides` aren't two or more disjoint groups of hosts."""
         yield from super().refusals()
         hosts = [host for side in self.sides for host in side]
         if len(self.sides) < 2 or not all(self.sides) or len(set(hosts)) != len(hosts):
             yield "sides", "name at least two sides with different hosts, such as [[0], [1, 2]]"
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
+        """Yield the invalid keys with their remedies, also if the job lacks the virtual hosts to be partitioned."""
         yield from super().refusals_for(job)
         if job.hosts < 2:
             yield "what", "needs hosts with a network of their own: launch with --hosts 2 or more"
@@ -370,7 +376,7 @@ class Fill(Outage):
         return lambda: path.unlink(missing_ok=True)
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
-        """Yield the usual refusals, and one if the disk has so much free space that others may need it."""
+        """Yield the invalid keys with their remedies, also if the disk is too large to fill: others may need it."""
         yield from super().refusals_for(job)
         if job.free_bytes > FILL_MAX_BYTES:
             free_mib, limit_mib = (size >> 20 for size in (job.free_bytes, FILL_MAX_BYTES))

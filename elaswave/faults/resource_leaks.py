@@ -33,7 +33,7 @@ def find_leaks(record: RunRecord) -> Iterator[str]:
 
 def _started_ticks(path: str) -> int | None:
     """Return the start time of the process with this folder in /proc; None if it has ended."""
-    # Behind the name, field 0 is the state (Z and X: dead), and field 19 the start time.
+    # After the name, field 0 is the state (Z and X: dead), and field 19 the start time.
     fields = _read(f"{path}/stat").rpartition(b")")[2].split()
     return None if not fields or fields[0] in (b"Z", b"X") else int(fields[19])
 

@@ -1,4 +1,38 @@
-"""Scenarios: lists of faults, read from TOML files, checked before anything starts, or written."""
+"""Fault injection begins here: reads, checks and writes scenarios, which are lists of faults in TOML.
+
+A recovery can only be tested and measured if the failure comes at a known point, and can be repeated. A scenario says
+which fault hits which workers, and when:
+
+    [[fault]]
+    what = "kill"
+    ranks = [2]
+    step = 12
+    phase = "backward"
+
+With a `phase`, the victim injects the fault into itself. Without one, the launcher sends the signal from outside:
+
+                            `load`: a `Scenario` with one `Kill`
+                    with a phase |                | without a phase
+                                 v                v
+    `Injector`, in each worker, is called         `ExternalInjector`, in the launcher, follows the
+    at each part of a step, and acts when         events, and acts once step 11 is committed. Rank 2
+    rank 2 reaches backward in step 12            waits for that before the reduction, for up to 2 s
+                                 |                |
+                                 v                v
+              claim the fault by a file, so that the replacement of rank 2 is spared;
+              write the event `fault`; send SIGKILL
+                                         |
+                                         v
+              `elaswave check` reads the events of the run: has each micro-batch counted
+              once, do the digests agree, and have the survivors kept their processes?
+
+Read next:
+- `fault` has the keys of all faults, and `kinds` what each kind does.
+- `injector` and `external_injector` inject them, and `coordination` has the files that both use.
+- `checker` verifies the run, with `run_record` and `resource_leaks`.
+- `bit_flips`, `wrong_results` and `hosts` simulate corrupted memory, a faulty processor and a network partition.
+- `spot_trace` reads traces of spot capacity, which take the place of a list of faults.
+"""
 
 import json
 import shutil
@@ -109,6 +143,7 @@ def _unknown_key_remedy(key: str) -> str:
 
 
 def scenario_toml(faults: Iterable[Fault]) -> str:
+    """Return the text of a scenario file with these faults, without the keys that have their defaults."""
     parts = []
     for fault in faults:
         values = {"what": fault.what, **fault.model_dump(mode="json", exclude_defaults=True)}

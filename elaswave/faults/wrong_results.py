@@ -55,6 +55,7 @@ def _replace_products(device: torch.device, corrupt: Callable[[torch.Tensor], No
     """Override torch's kernels for matrix products on this type of device, so that `corrupt` corrupts each result."""
 
     def product(name: str, *arguments: Any, **options: Any) -> torch.Tensor:
+        """Compute the matrix product `name`, such as `mm`, and corrupt its result."""
         # The `out=` overload has its own kernel, so this doesn't recurse.
         result = getattr(torch, name)(*arguments, **options, out=arguments[-1].new_empty(0))
         corrupt(result)

@@ -1,1 +1,4 @@
-"""What people see of a run: `state` folds its events into one state for terminal, page, metrics and report."""
+"""What people see of a run: the terminal, the live page, metrics and the report. Begin with `state`.
+
+`mttr` measures the time to recovery, and `throughput` the rate between two changes of workers or plan.
+"""

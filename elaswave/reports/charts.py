@@ -44,7 +44,7 @@ class Bar:
 def _row(
     name: str, boxes: Iterable[Box], x: Axis, top: float, height: float, *, note: str = "", lost: float | None = None
 ) -> Markup:
-    """Draw one row of a chart: its name, its boxes on the axis `x`, and `note` behind them.
+    """Draw one row of a chart: its name, its boxes on the axis `x`, and `note` to their right.
 
     `lost` is the place on the axis at which a cross marks a worker's failure.
     """
@@ -277,6 +277,7 @@ def _losses(ledger: Ledger) -> list[tuple[float, float]]:
 
 
 def _with_si_prefix(value: float) -> str:
+    """Format a number for an axis with k, M or G, such as `1.5M`."""
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if value >= size:
             return f"{value / size:g}{letter}"

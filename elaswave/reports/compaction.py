@@ -3,8 +3,8 @@
 A step is ordinary if it was committed in one view, with the same loss and digest by all, and with every micro-batch
 once. All other steps, those around changes of members, and a sample keep their events, as in a short run.
 
-A run is long from 32 MB of events on, unless it is compared with a `--reference`. A folded step takes about 50 bytes,
-and the sample has a thousand steps.
+A run is long from 32 MB of events on, unless it is compared with a `--reference`. A compacted step takes about 50
+bytes, and the sample has a thousand steps.
 """
 
 import math
@@ -64,7 +64,7 @@ Event = dict[str, Any]
 
 
 class CannotCompact(Exception):
-    """The event files can't be folded, and have to be read event by event."""
+    """The event files can't be compacted, and have to be read event by event."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +88,7 @@ class CompactedSteps:
         return 0 <= index < len(self.is_compacted) and bool(self.is_compacted[index])
 
     def parts(self, length: int) -> Iterator[list[tuple[int, float | None, str | None]]]:
-        """Yield lists with the number, loss and digest of each folded step, for `length` steps at a time."""
+        """Yield lists with the number, loss and digest of each compacted step, for `length` steps at a time."""
         for start in range(0, len(self.is_compacted), length):
             index = start + np.flatnonzero(self.is_compacted[start : start + length])
             losses = [loss if math.isfinite(loss) else None for loss in self.losses[index].tolist()]
@@ -107,8 +107,8 @@ class _Chunk(NamedTuple):
 def compact(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], CompactedSteps]:
     """Read a long run's event files for its report, and reduce each ordinary step to a few numbers to save memory.
 
-    Returns the events to keep, in order of time, and those folded steps. `micro_batches` is the number in a usual step.
-    Raises Irregular.
+    Returns the events to keep, in order of time, and the compacted steps. `micro_batches` is the number in a usual
+    step. Raises CannotCompact.
     """
     try:
         reader = _Reader(paths, micro_batches)
@@ -131,6 +131,7 @@ def _chunks_of(path: Path) -> Iterator[tuple[int, bytes]]:
 
 
 def _parse(lines: Sequence[bytes]) -> list[Event]:
+    """Parse lines of JSON in one call, or one by one if a line is truncated."""
     try:
         return from_json(b"[" + b",".join(lines) + b"]")
     except ValueError:  # a torn line
@@ -182,8 +183,8 @@ class _Reader:
     def add_chunk(self, path: Path, offset: int, data: bytes) -> None:
         """Enter the commits in some lines of an event file into the table of steps, and keep the other events.
 
-        Commits and spans are kept as events only for sampled steps. The chunk's place is noted, so that it can be read
-        again.
+        Commits and spans are kept as events only for sampled steps. The chunk's offset is noted, so that it can be
+        read again.
         """
         lines = data.split(b"\n")
         commits = _parse([line for line in lines if _COMMIT in line])

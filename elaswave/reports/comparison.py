@@ -111,6 +111,7 @@ def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Dif
 
 
 def _step_differences(a: CommittedStep, b: CommittedStep) -> tuple[Difference, ...]:
+    """Return how the loss and the state digest of the same step differ between two runs."""
     differences = []
     if loss_bits(a.loss) != loss_bits(b.loss):
         differences.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))

@@ -52,6 +52,7 @@ class PlainProgress:
     """A sink that prints progress on one worker of the job, by default to stderr: stdout belongs to the script."""
 
     def __init__(self, total_steps: int = 0, out: TextIO | None = None, samples_per_step: int = 0) -> None:
+        """Prepare to print progress lines to `out`; the step and batch counts are 0 if they aren't known."""
         self._run = RunState(total_steps=total_steps, rate_meter=RateMeter(samples_per_step))
         self._logging_worker = LoggingWorker()
         self._out = sys.stderr if out is None else out
@@ -75,6 +76,7 @@ class PlainProgress:
             self._is_broken = True
 
     def _write(self, text: str) -> None:
+        """Write and flush text, with escapes for characters that the stream can't encode."""
         try:
             self._out.write(text)
         except UnicodeEncodeError:  # the worker's locale lacks a character
@@ -89,6 +91,7 @@ class Console:
     """Prints the progress of a run from outside the job: a live display on a terminal, otherwise plain lines."""
 
     def __init__(self, follower: Follower, out: TextIO, total_steps: int = 0) -> None:
+        """Prepare to show the events that `follower` tails; the display is live only if `out` is a terminal."""
         self._follower = follower
         self._out = out
         self._shown_state: object = None
@@ -138,6 +141,7 @@ class Console:
             self._print_line(Line(t=self.run.newest_event_t, text=recovered_line(recovery), tone=Tone.GOOD))
 
     def _print_line(self, line: Line) -> None:
+        """Print a message, above the live display if there is one."""
         if self._live is not None:
             self._live.console.print(Text(str(line), style=STYLES[line.tone]), soft_wrap=True)
             return

@@ -1,4 +1,4 @@
-"""Words the results on held-out data."""
+"""Formats the results on held-out data."""
 
 from collections.abc import Sequence
 

@@ -324,6 +324,7 @@ def _recovered(event: RawEvent) -> Recovered:
 
 
 def _fault(event: RawEvent) -> RecordedFault:
+    """Read the event of an injected fault as the record that reports show."""
     fault = read(event_fields.FaultInjected, event)
     return RecordedFault(
         t=fault.t,

@@ -26,6 +26,7 @@ class RunPages:
     """Answers questions about a run folder, which may not exist yet, or be a link to the newest run."""
 
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
+        """Begin to follow the run folder, or the folder to which it links at present."""
         self._run_folder = run_folder
         self._clock = clock
         self._lock = threading.Lock()
@@ -39,7 +40,7 @@ class RunPages:
         self._read_t = float("-inf")
 
     def _catch_up(self) -> None:
-        """Read the run's new events. After a long time without a visitor there may be too many, so it skims them."""
+        """Read the run's new events; after a long time without a request only a sample, as there may be too many."""
         now_t = self._clock.wall()
         if now_t - self._read_t > IDLE_S:
             self._open(self._follower.run_folder)
@@ -102,6 +103,7 @@ class LiveServer(ThreadingHTTPServer):
     block_on_close = False
 
     def __init__(self, pages: RunPages, address: tuple[str, int]) -> None:
+        """Listen at `address` for HTTP requests, which `pages` answers. Raises LaunchError if that fails."""
         self.pages = pages
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         self._request_slots = threading.BoundedSemaphore(REQUESTS_MAX)
@@ -124,6 +126,7 @@ class LiveServer(ThreadingHTTPServer):
             self.shutdown_request(request)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
+        """Answer a request in its thread, and then free its slot for the next one."""
         try:
             super().process_request_thread(request, client_address)
         finally:
@@ -139,6 +142,7 @@ class _Handler(BaseHTTPRequestHandler):
     sys_version = ""
 
     def do_GET(self) -> None:
+        """Send the page at the requested path: 404 if there is none, and 501 if it needs a missing package."""
         try:
             answer = cast(LiveServer, self.server).pages.answer(self.path.partition("?")[0])
         except LaunchError as error:

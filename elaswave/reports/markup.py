@@ -54,7 +54,7 @@ def collapsible(title: str, *children: str) -> Markup:
 
 
 def legend(prefix: str, names: Mapping[str, str]) -> Markup:
-    """Return a legend of names with their colours. Each key of `names`, behind `prefix`, is the colour's CSS class."""
+    """Return a legend of names with their colours. Each key of `names`, after `prefix`, is the colour's CSS class."""
     keys = (el("li", el("i", class_=f"{prefix}{key}"), name) for key, name in names.items())
     return el("ul", *keys, class_="legend")
 

@@ -1,4 +1,4 @@
-"""How long each recovery took, phase by phase: from the fault to the slowest survivor's next committed step."""
+"""The MTTR of each recovery, phase by phase: from the fault to the slowest survivor's next committed step."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
@@ -115,7 +115,7 @@ def planned_changes(history: History) -> tuple[PlannedChange, ...]:
 
 
 def repairs(history: History) -> tuple[Repair, ...]:
-    """Return the repairs of corrupted state, which are further recoveries within a view."""
+    """Return the repairs of corrupted state from snapshots: the recoveries in which the membership has not changed."""
     result = []
     # A view's first recovery only enters that view.
     later_rounds = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
@@ -354,7 +354,10 @@ def _silence_start_t(history: History, worker_id: str) -> float | None:
 
 
 def _first_phase(survivors: Sequence[Recovered], phases: Phases) -> tuple[float | None, str, str]:
-    """Return when the first survivor began to recover, in the form of a `_Failure` of which nothing else is known."""
+    """Estimate a failure's time as the start of the first survivor's recovery, for when no event records the failure.
+
+    Returns the fields of a `_Failure`: the time, its source, and an empty cause.
+    """
     epochs = {event.epoch for event in survivors}
     starts = [span.t0 for event in survivors for span in phases[event.worker_id] if span.epoch in epochs]
     return (min(starts), "phase", "") if starts else (None, "unknown", "")

@@ -1,4 +1,4 @@
-"""Recoveries as a line or a table of plain text."""
+"""Formats the MTTR of recoveries as a line or a table of plain text."""
 
 import textwrap
 from collections.abc import Iterator, Sequence

@@ -75,6 +75,7 @@ def _page_of_script(report: RunReport, script: ScriptRun) -> str:
 
 
 def _header(report: RunReport) -> Markup:
+    """Return the top of the HTML report: the run's name and time, the headline, a summary, and any failures."""
     history = report.history
     started = datetime.fromtimestamp(history.started_t, UTC).strftime("%d %B %Y, %H:%M UTC")
     wall = duration(history.ended_t - history.started_t)
@@ -86,6 +87,7 @@ def _header(report: RunReport) -> Markup:
 
 
 def _headline(report: RunReport) -> str:
+    """Return the report's title: the outcome of the run in one sentence."""
     if report.status.is_bad:
         return "The run has failed." if report.status is RunStatus.FAILED else "The run was lost."
     if report.failures:
@@ -168,6 +170,7 @@ def _periods(report: RunReport) -> Markup:
 
 
 def _held_out(report: RunReport) -> Markup:
+    """Return the section with the evaluations on held-out data; empty if there were none."""
     results = report.history.held_out
     if not results:
         return Markup("")
@@ -188,6 +191,7 @@ def _loss(report: RunReport) -> Markup:
 
 
 def _members(report: RunReport) -> Markup:
+    """Return the section that draws which worker held each rank over time, and the throughput below it."""
     return section(
         "Workers and throughput",
         "A rank is a slot, and a worker is the process that holds it. Each change of workers begins a new view.",

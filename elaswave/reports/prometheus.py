@@ -22,6 +22,7 @@ def metrics_text(run: LiveRun, name: str, *, over: bool = False) -> bytes:
 
     class Collector:
         def collect(self) -> Iterable[Metric]:
+            """Yield the run's gauges and counters that have a value, and the histogram of its recovery times."""
             for kind, metrics in ((GaugeMetricFamily, _gauges(run, over=over)), (CounterMetricFamily, _counters(run))):
                 for metric, about, value in metrics:
                     if value is not None:
@@ -39,6 +40,7 @@ def metrics_text(run: LiveRun, name: str, *, over: bool = False) -> bytes:
 
 
 def _counters(run: LiveRun) -> list[tuple[str, str, int]]:
+    """Return the name, help text and present value of each Prometheus counter."""
     return [
         ("steps", "Steps committed.", run.step),
         ("rechecked_batches", "Batches that a second worker has computed, with the same result.", run.rechecked),

@@ -1,4 +1,4 @@
-"""How fast a run goes, and how much of its time changes of members have cost."""
+"""Measures the present throughput of a run, and its goodput: the share of time that no membership change has cost."""
 
 import math
 from collections import deque

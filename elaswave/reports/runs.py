@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # not every worker and command needs them
     from elaswave.reports.summary import RunReport
 
 LOOPBACK = ("127.0.0.1", "::1")
-LONG_BYTES = 32 << 20  # of events, from which a report folds ordinary steps
+LONG_BYTES = 32 << 20  # of events, from which a report compacts ordinary steps
 SILENT_S = 60.0  # a run on other machines counts as ended when it has written no event for this long
 
 

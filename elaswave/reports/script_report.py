@@ -12,6 +12,7 @@ RESTARTS_HEADER = ("cause of restart", "at step", "resumed from", "lost steps", 
 
 
 def restart_row(restart: Restart) -> list[str]:
+    """Return a restart's cells in the table of restarts, in the order of `RESTARTS_HEADER`."""
     steps = (restart.step, restart.resumed_step, restart.lost_steps)
     rates = (restart.steps_per_s_before, restart.steps_per_s_after)
     return [

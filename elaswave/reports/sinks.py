@@ -111,6 +111,7 @@ class LoggerSink:
     """
 
     def __init__(self, logger: Logger | Callable[[], Any]) -> None:
+        """Take a logger, or a function that creates one when it is first needed."""
         # A logger's class has `log`, too, but must be called like any other factory.
         ready = isinstance(logger, Logger) and not isinstance(logger, type)
         self._create_logger: Callable[[], Any] = (lambda: logger) if ready else logger  # type: ignore[assignment]
@@ -163,6 +164,7 @@ class TensorBoard:
     """
 
     def __init__(self, run_folder: str | Path) -> None:
+        """Prepare to write into the run folder; the file is opened with the first scalar."""
         from torch.utils.tensorboard import SummaryWriter
 
         self._open_writer = lambda: SummaryWriter(str(Path(run_folder) / TENSORBOARD_FOLDER))
@@ -213,6 +215,7 @@ class OpenTelemetry:
     """
 
     def __init__(self, run: str, provider: Any = None) -> None:
+        """Export with the tracer `provider`, or else with a new one that is labelled with the name of the `run`."""
         self._owns_provider = provider is None
         self._provider = _provider(run) if provider is None else provider
         self._tracer = self._provider.get_tracer("elaswave")
@@ -299,6 +302,7 @@ class DetailFilter:
     """
 
     def __init__(self, sink: Sink, steps: int) -> None:
+        """Wrap `sink`, which gets every timing span of the first `steps` steps, and later only a sample."""
         self._sink = sink
         self._detailed_until_step = steps
         self._held_spans: deque[RawEvent] = deque(maxlen=HELD_MAX)

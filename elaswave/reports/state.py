@@ -1,4 +1,33 @@
-"""The state of a run, from its events: displays, metrics, fault injection and the report read this one."""
+"""Displays and reports begin here: `RunState` reduces the events of a run to its present state.
+
+Any process of a job may die, so none of them keeps the job's statistics. Each appends its events to a file of its own,
+and the readers merge these files by time. All displays and reports interpret the events with `RunState`, so they agree
+on the run's step and status.
+
+    events/*.jsonl in the run folder
+       |
+       |  `Follower` tails the files
+       v
+    `RunState.observe(event)` updates the step, the loss and the ranks, and may return a line for the user
+       |
+       +-- `LiveRun` adds each recovery as it completes
+       |      +-- `console`, `top_screen`      the terminal
+       |      +-- `live_server`                `live_page`, /status.json, and /metrics from `prometheus`
+       |
+       +-- `History` also keeps the events, as typed values
+              +-- `mttr`          the time from each fault to the next commit, by phase
+              +-- `throughput`    the rate of each period between two changes
+              +-- `steps`         which samples were trained, lost or counted twice
+                     |
+                     v
+                  `summary`       report.json; `page` makes report.html from the same results
+
+For example, `_on_death` turns the event `{"kind": "death", "rank": 2, "evidence": "SIGKILL", ...}` into the line
+`rank 2 died: SIGKILL`. To show a new kind of event, add a method `_on_KIND`.
+
+Read next: `live_run` for the displays; `write_report` in `runs`, then `history` and `summary`, for the report.
+`run/event_fields.py` describes the events. The external fault injector reads this state, too.
+"""
 
 import re
 import time
@@ -222,6 +251,7 @@ class RunState:
                 return f"{state} {after}"
 
     def _describe_servers(self) -> str:
+        """Return the status line's suffix about failed inference servers that generate samples; empty if none has."""
         if not self.lost_servers:
             return ""
         what = "waits for a generation server" if self.awaits_server else "failed generation servers"

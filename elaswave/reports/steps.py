@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 # one wrong number in a file must not exhaust the memory
 GAPS_MAX = 1000
 MICRO_BATCHES_MAX = 1 << 20
-PART_STEPS = 1 << 14  # folded steps that are turned into Python's values at a time
+PART_STEPS = 1 << 14  # compacted steps that are turned into Python's values at a time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,7 @@ class CommittedStep:
 class Ledger:
     """The committed steps of a run, with the samples that were trained, lost or counted twice."""
 
-    steps: tuple[CommittedStep, ...]  # without folded ones, which are never the first or the last
+    steps: tuple[CommittedStep, ...]  # without compacted ones, which are never the first or the last
     compacted: "CompactedSteps | None" = None
     gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
     num_gaps: int  # their number

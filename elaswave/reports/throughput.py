@@ -1,6 +1,6 @@
 """Divides a run into periods in which workers, plan and slowdowns stay the same, and measures the rate of each.
 
-It needs only events that all engines and all releases write. Of a long run it gets the steps that were not folded,
+It needs only events that all engines and all releases write. Of a long run it gets the steps that were not compacted,
 which include those around every change.
 
 Periods of fewer than four steps decide the healthy rate only if there is no other. Steps in which a straggler wasn't
@@ -138,7 +138,7 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
 
 
 def _in_force_from(event: Recovered | Slow | Replanned) -> tuple[int, int]:
-    """Return the view and the first step to which an event applies.
+    """Return the membership epoch and the first step from which a recovery, a straggler or a new plan applies.
 
     A new plan names its first step itself; the other events name the last step before the change.
     """
@@ -149,7 +149,7 @@ class _SetupTracker:
     """Follows the events that change a setup, step by step."""
 
     def __init__(self, history: History) -> None:
-        """Queue the events that change workers' shares or stragglers, in the order in which they take effect."""
+        """Queue the events that change the workers' layers, micro-batches or slowdowns, in order of effect."""
         events = (*history.recovered, *history.slow, *history.replanned)
         self._pending = deque(sorted(events, key=lambda event: (_in_force_from(event), event.t)))
         self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
@@ -162,7 +162,7 @@ class _SetupTracker:
         self._catching_up = set(history.writers - initial_workers)
 
     def advance(self, commits: Sequence[Commit]) -> _StepSetup:
-        """Go on to the step with these commits, and return its setup: who computed which share, and who was slow."""
+        """Go on to the step with these commits, and return its workers, the work of each, and the stragglers."""
         epoch = max(commit.voted for commit in commits)  # the view in which the workers have voted on the step
         while self._pending and _in_force_from(self._pending[0]) <= (epoch, commits[0].step):
             self._apply(self._pending.popleft())
@@ -177,7 +177,7 @@ class _SetupTracker:
         return _StepSetup(shares, slowdowns, self._injected.get(commits[0].step, ()))
 
     def _apply(self, event: Recovered | Slow | Replanned) -> None:
-        """Update the workers' shares of a step, or their slowdowns, after a recovery, new plan or straggler."""
+        """Update the workers' layers and micro-batches, or their slowdowns, after a recovery, new plan or straggler."""
         members = self._members.get(event.epoch, {})
         if isinstance(event, Recovered):
             self._shares[event.worker_id] = WorkAssignment(
@@ -209,9 +209,9 @@ class _SetupTracker:
 def _with_micro_batch_counts(
     shares: Mapping[str, WorkAssignment], steps: Sequence[Sequence[Commit]]
 ) -> tuple[WorkAssignment, ...]:
-    """Return the workers' shares of a period, with the numbers of micro-batches filled in where no plan tells them.
+    """Return each worker's assigned work in a period, with its number of micro-batches filled in if no plan gives it.
 
-    These are counted in the commits of that one of `steps` which has the most.
+    That number is counted in the commits of the step that has the most micro-batches.
     """
     fullest = max(steps, key=lambda commits: sum(len(commit.micro_batches) for commit in commits))
     counts = {commit.worker_id: len(commit.micro_batches) for commit in fullest}
@@ -227,7 +227,10 @@ def _with_micro_batch_counts(
 def _causes(
     before: _StepSetup | None, after: _StepSetup, dead: Set[str], slow: Set[str], *, is_rollback: bool
 ) -> tuple[Cause, ...]:
-    """Return why a period's setup differs from the one before; `dead` and `slow` are ids of workers."""
+    """Return why a new row of the throughput table begins: how the workers or the plan have changed since the last.
+
+    `dead` has the ids of the workers that have failed, and `slow` those of the stragglers.
+    """
     if is_rollback:
         return Cause(Change.ROLLBACK, "repeated after a rollback"), *_fault_causes((), after.injected)
     if before is None:

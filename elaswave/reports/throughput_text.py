@@ -1,4 +1,4 @@
-"""Words the periods of a run for the terminal and the page."""
+"""Formats the throughput of each period of a run for the terminal and the page."""
 
 import textwrap
 from collections.abc import Sequence

@@ -1,1 +1,1 @@
-"""A run's folder and its events, and what people see of them."""
+"""A run's folder, and the events that its processes write there. `reports` turns them into displays and reports."""

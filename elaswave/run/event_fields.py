@@ -41,6 +41,7 @@ def event(kind: Kind) -> Callable[[type[T]], type[T]]:
     """Return a decorator that makes a frozen dataclass of an event's fields, and registers it for `kind`."""
 
     def make(plain: type[T]) -> type[T]:
+        """Turn the class into a frozen dataclass, note its required fields, and register it for its kind of event."""
         event_class: Any = shared_fields(plain)
         optional = {item.name for item in fields(event_class) if item.default is not MISSING}
         event_class.__required_keys__ = frozenset(plain.__annotations__) - optional

@@ -72,6 +72,7 @@ class JsonlSink:
         """Write the waiting events and all later ones to the file of a node; it may be another one than before."""
 
         def switch() -> None:
+            """Close the present event file, and write the queued events to the node's file in the new run folder."""
             self._close_file()
             self._folder = run_folder / EVENTS_FOLDER
             self._node_id = node_id
@@ -150,6 +151,7 @@ class JsonlSink:
             self._fd = None
 
     def _warn_once(self, error: Exception) -> None:
+        """Warn that events can't be written, but only for the first error."""
         if self._has_warned:
             return
         self._has_warned = True
@@ -192,6 +194,7 @@ class Follower:
             yield from sorted(chunk_events, key=time_of)
 
     def files(self) -> list[Path]:
+        """Return the paths of the run's event files, one for each process; none if the folder can't be read."""
         try:
             return sorted((self.run_folder / EVENTS_FOLDER).glob("*.jsonl"))
         except OSError:  # the storage is down, or `latest` has just become a newer run, which has no events yet

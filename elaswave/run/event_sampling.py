@@ -35,6 +35,7 @@ class _WorkerFile:
     """The events of a worker, as far as it had written them when the file was opened."""
 
     def __init__(self, path: Path) -> None:
+        """Note the size of a worker's event file up to its last complete line; no event is loaded yet."""
         self._path = path
         self.worker_id = path.stem.split("-", 2)[-1]  # the file is named rank-<rank>-<worker_id>
         self.status = path.stat()
@@ -54,7 +55,7 @@ class _WorkerFile:
             return b""
 
     def _last_line_end(self) -> int:
-        """Return the offset behind the file's last complete line, as the worker may be writing the next one."""
+        """Return the offset after the file's last complete line, as the worker may be writing the next one."""
         lowest_offset = max(0, self.status.st_size - CHANGE_BYTES_MAX)
         for stop in range(self.status.st_size, lowest_offset, -BLOCK_BYTES):
             start = max(lowest_offset, stop - BLOCK_BYTES)
@@ -63,7 +64,7 @@ class _WorkerFile:
         return lowest_offset
 
     def lines_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the complete lines that begin at an offset or behind it, each with its offset."""
+        """Yield the complete lines that begin at an offset or after it, each with its offset."""
         position = max(0, offset - 1)  # the byte before tells whether a line begins at the offset
         stop = min(self.size, position + bytes_max)
         is_at_line_start = offset <= 0
@@ -109,7 +110,7 @@ class _WorkerFile:
         self.bytes_loaded += position - start
 
     def load_first_commit(self, offset: int) -> None:
-        """Add to `events` the first completed step behind a byte offset, as a sample for the curves."""
+        """Add to `events` the first completed step after a byte offset, as a sample for the curves."""
         for position, line in self.lines_from(offset, CHANGE_BYTES_MAX):
             if b'"step_committed"' in line or b'"script_step"' in line:
                 self.load(position, len(line) + 2)  # with the newlines before and after it
@@ -169,6 +170,7 @@ def events_since(follower: Follower, t: float, worker_ids: Collection[str]) -> l
 
 
 def _files_of_workers(follower: Follower) -> list[_WorkerFile]:
+    """Return a reader for the event file of each worker that has a rank."""
     files = []
     for path in follower.files():
         if path.name.startswith("rank-"):

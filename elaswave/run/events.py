@@ -115,6 +115,7 @@ class Recorder:
     def __init__(
         self, sinks: tuple[Sink, ...] = (), identity: Mapping[str, Any] | None = None, clock: Clock = EVENT_CLOCK
     ) -> None:
+        """Prepare to pass events to `sinks`, each with the fields of `identity` and the time of `clock`."""
         self._sinks = sinks
         self.identity: dict[str, Any] = dict(identity or {})
         self.clock = clock

@@ -176,6 +176,7 @@ def ensure(folder: Path, node_index: int) -> Path:
 
 
 def check_space(folder: Path, space_bytes: int, remedy: str) -> None:
+    """Raise LaunchError, with the `remedy`, if the folder's disk has less than `space_bytes` free."""
     free_bytes = shutil.disk_usage(folder).free
     if free_bytes < space_bytes:
         raise LaunchError(

@@ -1,4 +1,4 @@
-"""Describes how the work of a step is shared out, in the same words while a job runs and in its report."""
+"""Describes which layers and micro-batches each worker computes, alike in a running job and in its report."""
 
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -420,10 +420,11 @@ class NodeCore:
         self._tell_coordinator(now, Coordinator.connected, hello, host)
 
     def _review_held_hellos(self, now: float) -> None:
-        """Admit the waiting nodes that know nothing new any more, and ask one of the rest for its full hello.
+        """Process the deferred join messages (hellos) of nodes that reconnect to this new primary after a failover.
 
-        A new primary holds a node's brief hello back while that node has a view or roster that the primary needs. Nodes
-        are asked one at a time: all may have the same view and roster, and reading each would take long.
+        A brief hello is deferred while its node has a membership view or roster that the primary needs. The nodes that
+        know nothing new any more are admitted, and one of the rest is asked for its full hello. Nodes are asked one at
+        a time: all may have the same view and roster, and reading each would take long.
         """
         for peer, (host, hello) in list(self._held_hellos.items()):
             if self.coordinator is None or not self.coordinator.needs_full_hello(hello):
@@ -441,6 +442,7 @@ class NodeCore:
         self._asked_at.pop(peer, None)
 
     def _close_peers(self, *node_ids: str) -> None:
+        """Forget the connections of these nodes, and queue the actions that close them."""
         for node_id in node_ids:
             if (peer := self._peer_of_node.pop(node_id, None)) is not None:
                 self._peers.pop(peer, None)

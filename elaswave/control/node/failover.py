@@ -43,7 +43,7 @@ class Failover:
     node before it answered.
 
     A node that was cut off from its job dials all nodes that it knew, and never becomes the primary: the job may go on
-    behind the cut. It gives up when it reaches all of them, and none knows of a primary.
+    on the other side. It gives up when it reaches all of them, and none knows of a primary.
     """
 
     now: float

@@ -110,7 +110,7 @@ class NodeWorkers:
         self._suspect_limit = RateLimit(1, self.timeouts.heartbeat_s)
 
     def announce(self, member: msg.WorkerRecord) -> None:
-        """Make the node itself the one member for all its processes, which don't join.
+        """Register the whole node as one member of the job, for a script whose own processes don't join.
 
         Agents that restart all processes after a failure use this to tell each other their state, in the member's
         address. Call it again to change that address.
@@ -253,7 +253,10 @@ class NodeWorkers:
                 self._on_death(now, worker, "it closed its connection", kill=False)
 
     def _note_progress(self, worker: Worker) -> None:
-        """Record that a worker has trained; if its training has ended, keep the final step for the dead workers."""
+        """Note from a worker's heartbeat that its local rank has trained, and the last step if its training has ended.
+
+        That step is stored with the dead workers, so that the launcher can ask how their training has ended.
+        """
         if worker.rank < 0 or worker.progress.step <= 0:
             return  # it has no state yet
         self.trained_ranks.add(worker.local_rank)
@@ -262,7 +265,7 @@ class NodeWorkers:
                 dead.final_step = dead.final_step or worker.progress.step
 
     def _on_ready(self, now: float, worker: Worker) -> None:
-        """Handle a worker that has joined or stands by: turn it away if it comes too late, or record a ready spare."""
+        """Handle a process that has finished starting: reject it if it comes too late, or record a ready spare."""
         if self.finished or self.leaving:
             self._dismiss(now, worker)
         elif self._final_rejection is not None:
@@ -332,7 +335,7 @@ class NodeWorkers:
             self._activate_spare(now, worker.local_rank)
 
     def _await_successor_of(self, now: float, worker: Worker) -> None:
-        """Reserve the local rank of an ended worker for its successor, if it was the main worker.
+        """If the ended worker was the main one, which writes the logs, reserve its local rank for a new process.
 
         This must happen before any view tells of the end, as a spare would take the rank at once.
         """
@@ -351,7 +354,11 @@ class NodeWorkers:
             self.report_is_due = True
 
     def _follow_succession(self, now: float, view: View) -> None:
-        """Store the new view, and update from it whether this node is to start the main worker's successor."""
+        """Store the new membership view, and note whether this node is to start the main worker's successor.
+
+        The main worker is the one that writes the script's logs. No spare can replace it, as its successor must run the
+        script from the first line.
+        """
         self._view = view
         successor = view.successor
         if (
@@ -551,12 +558,12 @@ class NodeWorkers:
         self._first_epochs = {worker_id: known.get(worker_id, view.epoch) for worker_id in view.worker_ids()}
 
     def end_with(self, now: float, turned: msg.Turned) -> None:
-        """Turn away all workers, and each one that asks to join later, as the job has ended for this node."""
+        """Reject all workers, and each one that asks to join later, as the job has ended for this node."""
         self._final_rejection = turned
         self.turn_away(now, turned)
 
     def turn_away(self, now: float, turned: msg.Turned) -> None:
-        """Ask a worker, or every worker, to stop for good; one that is fenced is killed if it doesn't."""
+        """Send a rejection to one worker, or to all, which must then exit; a fenced one is killed if it doesn't."""
         for worker in list(self._workers.values()):
             if turned.worker_id in ("", worker.worker_id) and not worker.has_ended:
                 worker.turned_away = turned.turn

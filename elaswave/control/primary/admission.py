@@ -135,10 +135,11 @@ class Admission:
         return why_too_large(len(nodes) + 1, workers, self.open_files)
 
     def with_delayed_joiners(self, now: float, state: MembershipState, wait_max_s: float) -> MembershipState:
-        """Return the state in which the ready workers of a new node wait up to `wait_max_s` for its other ones.
+        """Delay the ready workers of a new node by up to `wait_max_s`, so that all its workers join in the same view.
 
-        The members enter every view, one at each step, so a view for each worker would move state back and forth.
-        Nobody waits on a node that has had members, or while the members can't train without newcomers.
+        Returns the state with these workers marked as waiting. The members enter every view, one at each step, so a
+        view for each worker would move state back and forth. Nobody waits on a node that has had members, or while the
+        members can't train without newcomers.
         """
         known_nodes = nodes_of(state.view) | {vacancy.node_id for vacancy in state.vacancies}
         self.partly_ready_since = {
@@ -189,7 +190,7 @@ class Admission:
         ]
 
     def turn_away(self, view: View, reported: list[tuple[str, msg.WorkerRecord]]) -> list[Send]:
-        """Turn away members of older views that reconnect too late, and workers that join after the last step."""
+        """Return the rejections for evicted members that reconnect, and for workers that join after the last step."""
         members = set(view.worker_ids())
         refusals = []
         for node_id, worker in reported:

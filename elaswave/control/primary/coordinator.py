@@ -134,7 +134,7 @@ class Timers:
 
     @property
     def next_deadline(self) -> float | None:
-        """The time at which the primary must decide again, even without news; None if no view is pending."""
+        """The time at which the primary must decide again, even without an event; None if no view is pending."""
         if self.takeover_until is not None:
             return self.takeover_until
         if self.storage_until is not None:  # the view is overdue, and every tick tries again
@@ -142,7 +142,7 @@ class Timers:
         return self.join_due if self.loss_due is None else self._earliest_loss
 
     def __bool__(self) -> bool:
-        """Return whether a timer is running, so that the primary must keep deciding even without news."""
+        """Return whether a timer is running, so that the primary must keep deciding even without an event."""
         times = (self.takeover_until, self.loss_due, self.join_due, self.lacks_workers_since)
         return any(time is not None for time in times)
 

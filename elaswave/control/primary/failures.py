@@ -1,4 +1,4 @@
-"""Trouble that repeats: steps that always fail, places that lose workers, deadlocks, links that stay broken (pure).
+"""Failures that repeat: steps that always fail, crash loops, deadlocks, and links that stay broken (pure).
 
 A single failed worker is replaced. The job ends when every member has failed, or when members fail in the same step in
 several views in a row: then the cause is the step, not the worker.
@@ -120,7 +120,7 @@ class Failures:
         )
 
 
-# Quarantine: a place whose workers are repeatedly lost soon after they joined stays empty for a while, as each recovery
+# Quarantine: a slot whose workers are repeatedly lost soon after they joined stays empty for a while, as each recovery
 # delays the whole job (pure). Host, node index and local rank identify it, also after a restart of its agent.
 
 WorkerLocation = tuple[str, int, int]  # host, index of the node, local rank
@@ -136,7 +136,7 @@ def _location_of(node: NodeState, worker: WorkerRecord) -> WorkerLocation:
 
 
 def back_off_s(losses: int) -> float:
-    """Return how long a worker's place stays empty after this many early failures in a row."""
+    """Return the crash-loop back-off in seconds for a slot whose last `losses` workers failed soon after joining."""
     if losses <= LOSSES_WITHOUT_BACK_OFF:
         return 0.0
     doublings = min(losses - LOSSES_WITHOUT_BACK_OFF - 1, 30)  # more would overflow a float in the end
@@ -145,7 +145,7 @@ def back_off_s(losses: int) -> float:
 
 @dataclass(slots=True)
 class Quarantine:
-    """Delays newcomers at places (host, node, local rank) whose workers repeatedly fail soon after they join."""
+    """Delays new workers in slots (host, node, local rank) whose workers repeatedly fail soon after they join."""
 
     young_s: float  # a worker lost within this time of becoming a member counts as an early loss
     waiting: frozenset[str] = frozenset()  # newcomers that have to wait, as of the last `update_waiting`
@@ -154,7 +154,7 @@ class Quarantine:
     _losses: dict[WorkerLocation, tuple[int, float]] = field(default_factory=dict)
 
     def with_waiting(self, now: float, state: MembershipState) -> tuple[MembershipState, list[RecordEvent]]:
-        """Return the state with the newcomers that must wait, and an event for each one that begins to wait.
+        """Return the state with the new workers that are in crash-loop back-off, and an event for each that enters it.
 
         Nobody waits if the job would have too few workers to run.
         """
@@ -179,7 +179,7 @@ class Quarantine:
         return replace(state, waiting=frozenset(waiting)), events
 
     def published(self, now: float, state: MembershipState, view: View) -> None:
-        """Record which workers have joined and which have left with a newly published view."""
+        """Record which workers have joined and left with a new membership view, to detect crash loops."""
         old = state.view
         for member in view.members if old is None else absent_from(view, old):
             node = state.nodes[member.node_id]
@@ -194,9 +194,9 @@ class Quarantine:
         self._members[worker_id] = location, now
 
     def left(self, now: float, worker_id: str, *, lost: bool) -> None:
-        """Record that a member is gone: a failure (`lost`) soon after joining counts against its place.
+        """Record that a member is gone: a failure (`lost`) soon after joining counts against its slot.
 
-        Any other end resets the count of that place, which is a local rank on a node.
+        Any other end resets the count of that slot, which is a local rank on a node.
         """
         location, joined_at = self._members.pop(worker_id, (None, now))
         if location is None:
@@ -208,7 +208,7 @@ class Quarantine:
             self._losses.pop(location, None)
 
     def update_waiting(self, now: float, newcomers: Mapping[str, WorkerLocation]) -> dict[str, tuple[int, float]]:
-        """Record and return the newcomers that must wait, each with its place's failures and back-off seconds."""
+        """Record and return the new workers in crash-loop back-off, each with its slot's failures and delay."""
         waiting = {}
         for worker_id, location in newcomers.items():
             losses, lost_at = self._losses.get(location, (0, now))

@@ -40,7 +40,7 @@ class MembershipState:
     # earliest time of a view that reports a loss, or any other change; changes until then share it
     loss_due: float = 0.0
     join_due: float = 0.0
-    # ids of newcomers that must wait, because their places are crash-looping, or for other workers of their node
+    # ids of newcomers that must wait, because their slots are crash-looping, or for other workers of their node
     waiting: frozenset[str] = frozenset()
     unreachable: frozenset[str] = frozenset()  # live members to which others have lost their connections
     evicted: frozenset[str] = frozenset()  # those of them that others still cannot reach after reconnecting
@@ -137,7 +137,10 @@ def _may_diverge(view: View, state: MembershipState) -> bool:
 
 
 def _succession(state: MembershipState, members: Sequence[ViewMember]) -> Succession:
-    """Return the main worker of a view with these members, and if that has ended, the successor to replace it."""
+    """Return the main worker, which writes the script's logs, and if it has ended, where its replacement starts.
+
+    `members` are those of the membership view that is being built.
+    """
     reports = {node_id: node.report for node_id, node in state.nodes.items()}
     usable_nodes = {
         node_id
@@ -306,6 +309,7 @@ def _main_change_reason(main: str, members: Sequence[ViewMember]) -> str:
 
 
 def _member(rank: int, node: NodeState, worker: WorkerRecord) -> ViewMember:
+    """Return a worker's entry in a membership view, with this rank."""
     return ViewMember(
         rank=rank,
         worker_id=worker.worker_id,

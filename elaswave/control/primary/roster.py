@@ -309,7 +309,7 @@ class ReplicatedState:
         return True
 
     def state(self, nodes: Mapping[str, NodeState], limits: JobLimits) -> MembershipState:
-        """Return the inputs of the next view, before complaints and quarantine are added."""
+        """Return the inputs for the next membership view, without the unreachable workers and those in back-off."""
         return MembershipState(
             view=self.view,
             nodes=nodes,
@@ -323,7 +323,11 @@ class ReplicatedState:
         )
 
     def record_view(self, state: MembershipState, view: View, *, took_witness: bool) -> None:
-        """Make a published view the newest one, and update the roster's electorate, vacancies and witness count."""
+        """Make a published membership view the newest one, and update the state that a failover needs.
+
+        That state has the earlier members that still count for the quorum, the ranks without a worker, and the number
+        of witness files taken.
+        """
         if self.view is not None:
             # The electorate is the earlier members that still count for the quorum. None is needed once the witness
             # file has decided a partition.

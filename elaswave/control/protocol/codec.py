@@ -21,6 +21,7 @@ T = TypeVar("T")
 
 
 def to_json(value: Any) -> Any:
+    """Convert a message, or any of its fields, recursively into values that JSON can hold."""
     if type(value) in _SCALARS:  # most values are
         return value
     if (names := _field_names(type(value))) is not None:
@@ -127,6 +128,7 @@ def _read_int(value: Any) -> int:
 
 
 def _read_float(value: Any) -> float:
+    """Return a JSON number as a finite float; raise for any other value."""
     number = float(_read_int(value)) if type(value) is int else _checked(float, value)
     if not math.isfinite(number):
         raise _Invalid("not a finite number")

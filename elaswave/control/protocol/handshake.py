@@ -24,6 +24,7 @@ class Handshake:
     """
 
     def __init__(self, secret: bytes, *, initiator: bool, context: bytes) -> None:
+        """Begin the mutual authentication with a fresh nonce; `initiator` is true on the side that has connected."""
         self._secret = secret
         self._initiator = initiator
         self._context = context

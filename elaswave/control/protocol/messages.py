@@ -288,7 +288,7 @@ class Claim(Message):
     epoch: int
 
 
-AFTER_TRAINING = "rest"  # stage of a worker whose script is behind a training: it has no step to finish
+AFTER_TRAINING = "rest"  # stage of a worker whose script is past its training: it has no step to finish
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -61,6 +61,7 @@ def secret_problem() -> str:
 
 
 def _user_file() -> Path:
+    """Return the path of the secret in this user's home folder; raise if there is no home folder."""
     try:
         return Path.home() / ".config" / "elaswave" / "secret"
     except RuntimeError:
@@ -68,6 +69,7 @@ def _user_file() -> Path:
 
 
 def _base_secret() -> bytes:
+    """Return the secret from which each job's key is derived: from the environment, or from the user's file."""
     from_variable = os.environ.get(VARIABLE)
     if from_variable:
         return _long_enough(from_variable.encode(), VARIABLE)
@@ -84,6 +86,7 @@ def is_open_to_others(file_status: os.stat_result) -> bool:
 
 
 def _long_enough(value: bytes, source: str) -> bytes:
+    """Return a secret without surrounding white space; raise LaunchError, which names its `source`, if it is short."""
     value = value.strip()
     if len(value) < BYTES_MIN:
         raise LaunchError(f"{source} has {len(value)} bytes; use at least {BYTES_MIN} random bytes")

@@ -26,6 +26,7 @@ class Tls:
     """
 
     def __init__(self, certificate: Path, key: Path, authority: Path | None = None) -> None:
+        """Check the PEM files, and build the TLS contexts for connecting and for accepting. Raises ConfigError."""
         chain = _read_pem("elasticity.tls_certificate", certificate)
         _read_pem("elasticity.tls_key", key)
         if is_open_to_others(key.stat()):
@@ -41,6 +42,7 @@ class Tls:
 
     @classmethod
     def from_settings(cls, settings: "Elasticity") -> Self | None:
+        """Return the TLS settings of `[elasticity]`; None if it names no certificate."""
         if not settings.tls_certificate:
             return None
         authority = Path(settings.tls_authority) if settings.tls_authority else None
@@ -77,6 +79,7 @@ class Tunnel:
     """One side of a TLS connection without its socket: takes received bytes, returns bytes to send."""
 
     def __init__(self, context: ssl.SSLContext, *, initiator: bool, own_digest: bytes) -> None:
+        """Set up TLS over memory buffers; the side that has connected (`initiator`) begins the handshake."""
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=not initiator)
@@ -126,6 +129,7 @@ class Tunnel:
             raise TlsError("the peer does not use TLS; set elasticity.tls_certificate on all nodes, or on none")
 
     def _shake_hands(self) -> None:
+        """Advance the TLS handshake with the bytes received so far, and mark the tunnel as up once it is complete."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -133,6 +137,7 @@ class Tunnel:
         self.up = True
 
     def _read(self) -> bytes:
+        """Return all the plain text that can be decrypted from the bytes received so far."""
         parts: list[bytes] = []
         try:
             while part := self._tls.read(1 << 16):

@@ -29,6 +29,7 @@ _HEAD_BYTES = _LENGTH_BYTES + _TAG_BYTES
 
 
 def pack(message: Message) -> bytes:
+    """Serialize a message as JSON, compressed if it is large. Raises ProtocolError if it exceeds a frame."""
     body = json.dumps(encode(message), separators=(",", ":"), allow_nan=False).encode()
     if len(body) > FRAME_BYTES_MAX:
         raise ProtocolError(f"a {type(message).__name__} of {len(body)} bytes is larger than {FRAME_BYTES_MAX}")
@@ -50,6 +51,7 @@ class Packer:
 
 
 def _decompress(body: bytes) -> bytes:
+    """Decompress a frame's body, up to the size limit of a frame. Raises ProtocolError."""
     decompressor = zlib.decompressobj()
     try:
         text = decompressor.decompress(body, FRAME_BYTES_MAX)
@@ -61,6 +63,7 @@ def _decompress(body: bytes) -> bytes:
 
 
 def unpack(body: bytes) -> Message:
+    """Deserialize and validate the message in a frame's body, which may be compressed. Raises ProtocolError."""
     if body.startswith(_ZLIB_START):
         body = _decompress(body)
     try:
@@ -96,6 +99,7 @@ class Channel:
     """
 
     def __init__(self, secret: bytes, *, initiator: bool, context: bytes, tunnel: Tunnel | None = None) -> None:
+        """Queue the connection's first bytes: of the TLS handshake with a `tunnel`, or else of the authentication."""
         self._secret = secret
         self._initiator = initiator
         self._context = context
@@ -240,6 +244,7 @@ class Stream:
     """
 
     def __init__(self, sock: socket.socket, channel: Channel, *, takes_descriptors: bool = False) -> None:
+        """Take over a socket and make it non-blocking; `channel` frames and authenticates its messages."""
         sock.setblocking(False)
         self.socket = sock
         self.channel = channel
@@ -295,6 +300,7 @@ class Stream:
         self.flush()
 
     def flush(self) -> None:
+        """Send as many queued bytes as the socket takes without blocking. Raises Closed if it has broken."""
         outgoing = self.channel.outgoing
         while outgoing:
             try:
@@ -306,6 +312,7 @@ class Stream:
             del outgoing[:sent]
 
     def close(self) -> None:
+        """Close the socket, and the received file descriptors that nobody has taken."""
         for descriptor in self.descriptors:
             os.close(descriptor)
         self.descriptors.clear()

@@ -45,6 +45,7 @@ class _Worker:
 
 
 def _watch_of(pid: int, ticks: int = 0) -> ProcessWatch | None:
+    """Return a handle that signals the exit of a process, whose start time is `ticks`; None if there can't be one."""
     try:
         return ProcessWatch.open(pid, ticks)
     except OSError:  # out of file descriptors; the process's closed connection will show its end
@@ -58,6 +59,7 @@ class WorkerConnections:
     """
 
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor) -> None:
+        """Listen for the local workers on an abstract Unix socket with a random name."""
         self._service = service
         self._core = core
         self._reactor = reactor
@@ -92,12 +94,14 @@ class WorkerConnections:
                 self._close(worker)
 
     def close(self) -> None:
+        """Close the connections of all workers, and the listener."""
         for worker in [*self._workers.values(), *self._unidentified]:
             self._close(worker)
         self._reactor.unwatch(self._listener.fileno())
         self._listener.close()
 
     def _close(self, worker: _Worker) -> None:
+        """Forget a worker: stop watching for its death, and close its connection."""
         self._unidentified.discard(worker)
         self._workers.pop(worker.worker_id, None)
         if worker.watch is not None:
@@ -124,6 +128,7 @@ class WorkerConnections:
             self._death_sign(worker, Evidence.HANGUP)
 
     def _on_message(self, worker: _Worker, message: msg.Message) -> None:
+        """Pass a worker's message to the node's state machine; the first one must be the hello that identifies it."""
         now = self._now()
         if worker.worker_id:
             self._core.workers.on_message(now, worker.worker_id, message)
@@ -134,7 +139,10 @@ class WorkerConnections:
             raise ProtocolError(f"the worker sent a {type(message).__name__} before its WorkerHello")
 
     def _on_hello(self, now: float, worker: _Worker, hello: msg.WorkerHello) -> None:
-        """Register a new worker, watch its life mutex and its process, and welcome it; or refuse it."""
+        """Handle a new worker's first message: register and welcome it, and watch for its death; or refuse it.
+
+        The message brings a robust mutex, which the worker holds for life and the kernel releases when it dies.
+        """
         if not worker.stream.descriptors:
             raise ProtocolError("the worker sent no life mutex with its WorkerHello")
         descriptor = worker.stream.descriptors.pop()
@@ -234,6 +242,7 @@ class NodeConnections:
     """The connections of other nodes to this one (peers), and this node's connection to the primary (the link)."""
 
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor, listener: socket.socket) -> None:
+        """Accept the connections of other nodes at `listener`; there is no connection to a primary yet."""
         self._service = service
         self._core = core
         self._reactor = reactor
@@ -251,6 +260,7 @@ class NodeConnections:
         self._listen(listener)
 
     def close(self) -> None:
+        """Stop the heartbeats, and close all connections, process handles and listeners."""
         self._keepalive.stop()
         for peer in list(self._peers.values()):
             self._reactor.close_stream(peer.stream)
@@ -308,6 +318,8 @@ class NodeConnections:
         return SharedStream(sock, channel)
 
     def _read_peer(self, peer: _Peer) -> None:
+        """Pass another node's messages to this node's state machine, and close the connection after an error."""
+
         def handle(message: msg.Message) -> None:
             self._core.on_peer_message(self._now(), peer.key, peer.host, message)
             peer.has_sent_hello = True
@@ -337,6 +349,7 @@ class NodeConnections:
             self.close_peer(peer.key)
 
     def close_peer(self, key: int) -> None:
+        """Close the connection `key` of another node, if it is open, and tell the state machine."""
         peer = self._peers.pop(key, None)
         if peer is not None:
             self._keepalive.streams.discard(peer.stream)
@@ -348,6 +361,7 @@ class NodeConnections:
         link = self._link = _Link(address, self._now())
 
         def connect() -> None:
+            """Open the TCP connection, and hand the socket or the error to the event loop's thread."""
             try:
                 sock = tcp.dial(address, self._dial_timeout_s)
             except OSError as error:
@@ -384,6 +398,7 @@ class NodeConnections:
         stream = link.stream
 
         def handle(message: msg.Message) -> None:
+            """Pass on a message of the primary; once it has admitted this node, keep sending it heartbeats."""
             link.answered |= not isinstance(message, msg.Resend)
             if isinstance(message, msg.NodeWelcome):
                 self._keepalive.add(stream)
@@ -416,6 +431,7 @@ class NodeConnections:
             return
 
         def check_exit() -> None:
+            """If the other node's process has ended, stop watching it, and tell the state machine."""
             if process.has_ended():
                 self._node_processes.discard(process)
                 self._reactor.unwatch(process.fileno())

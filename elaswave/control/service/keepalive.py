@@ -43,6 +43,7 @@ class Keepalive:
     """A thread that sends heartbeats on `streams` whenever the service's tick is late."""
 
     def __init__(self, timeouts: Timeouts, clock: Clock) -> None:
+        """Prepare the heartbeat thread, which starts with the first connection to another node."""
         self.streams = set[SharedStream]()
         self._timeouts = timeouts
         self._clock = clock
@@ -69,6 +70,7 @@ class Keepalive:
                 self._send_heartbeats()
 
     def _send_heartbeats(self) -> None:
+        """Send one heartbeat on every connection, while the GIL changes hands quickly."""
         body = pack(Pulse())
         usual_s = sys.getswitchinterval()
         # Every send hands Python's lock to the busy thread, by default for 5 ms: seconds, with hundreds of nodes.

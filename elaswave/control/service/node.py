@@ -70,6 +70,7 @@ class NodeService:
     clock: Clock = SYSTEM
 
     def __post_init__(self) -> None:
+        """Check the rendezvous endpoints and the job's size, and choose the node's id; `start` opens the sockets."""
         if not self.seeds:
             raise LaunchError("no seed given: set --rdzv-endpoint to at least one host:port")
         self._open_files = raise_open_files_limit()
@@ -292,6 +293,7 @@ class NodeService:
         return self._core.started
 
     def worker_env(self) -> dict[str, str]:
+        """Return the environment variables by which a worker finds this node's service."""
         return {
             "ELASWAVE_NODE_SOCKET": self._worker_connections.address,
             "ELASWAVE_RUN_ID": self.run_id,
@@ -337,6 +339,7 @@ class NodeService:
         answer: list[T] = []
 
         def run_and_answer(core: NodeCore, now: float) -> None:
+            """Run the call in the service's thread, and wake the caller with its result."""
             result = run(core, now)
             with self._state_changed:
                 answer.append(result)
@@ -458,6 +461,7 @@ def _save_stacks(saved: SaveStacks) -> None:
     path = folder / saved.path
 
     def write() -> None:
+        """Write the stack traces to their file; an error is only a warning."""
         try:
             path.parent.mkdir(exist_ok=True)
             write_file(path, saved.text)

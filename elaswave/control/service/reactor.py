@@ -24,6 +24,7 @@ class Reactor:
     """
 
     def __init__(self, after_input: Callable[[], None]) -> None:
+        """Create the epoll object, and the eventfd by which other threads wake the loop."""
         self.closed = False
         self._after_input = after_input
         self._packer = Packer()
@@ -75,7 +76,10 @@ class Reactor:
             self._epoll.unregister(descriptor)
 
     def listen(self, listener: socket.socket, on_connection: Callable[[socket.socket], None]) -> None:
+        """Watch a listening socket, and call `on_connection` with each connection that it accepts."""
+
         def accept() -> None:
+            """Accept the pending connections, up to `READS_MAX` in one turn of the loop."""
             for _ in range(READS_MAX):
                 try:
                     sock, _ = listener.accept()
@@ -155,6 +159,7 @@ class Reactor:
         return error
 
     def close_stream(self, stream: Stream) -> None:
+        """Stop watching a connection, send its queued bytes if the socket takes them, and close it."""
         if not stream.is_closed:
             self.unwatch(stream.fileno())
             with contextlib.suppress(Closed):

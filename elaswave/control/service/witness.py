@@ -29,6 +29,7 @@ def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | 
     attempts = dict[str, Future[bool | None]]()
 
     def attempt(path: Path) -> None:
+        """Create the witness file, the tie-breaker of a partition, and store the outcome or error in its future."""
         try:
             attempts[path.name].set_result(_create(path, owner))
         except OSError as error:
