@@ -40,7 +40,7 @@ def test_a_start_that_does_not_need_the_node_goes_on_without_it():
     assert {member.node_id for member in world.view(first).members} == {first}
 
 
-def test_who_joins_a_living_job_with_something_else_goes_and_the_job_does_not_notice():
+def test_an_incompatible_joiner_is_refused_and_the_job_does_not_notice():
     world, _ = formed(1)
     second = world.node(3, digest="other")
     world.run_until(lambda: second in world.ended, limit_s=1)
@@ -50,7 +50,7 @@ def test_who_joins_a_living_job_with_something_else_goes_and_the_job_does_not_no
     assert len(world.published) == 1
 
 
-def test_what_is_remembered_of_newcomers_goes_with_them():
+def test_the_state_kept_for_new_workers_is_dropped_when_they_end():
     world, (first,) = formed(1, 1)
     for _ in range(20):
         world.worker(first, 1, torch="3")

@@ -21,7 +21,7 @@ def told(ours: Mapping[str, str], theirs: Mapping[str, str], *, formed: bool = T
     return reason
 
 
-def test_equal_workers_fit():
+def test_equal_workers_are_compatible():
     one, other = (worker({"torch": "2", "training.seed": "8"}) for _ in range(2))
     assert mismatch(one, other, "0" * 12) is None
 
@@ -108,7 +108,7 @@ def test_a_version_that_one_side_does_not_tell_is_unknown():
     assert "runs torch 3" in told({"device": "cpu", "torch": "2"}, {"device": "cpu", "torch": "3"})
 
 
-def test_before_the_job_has_formed_the_first_worker_is_the_measure():
+def test_before_the_job_has_formed_the_first_worker_is_the_reference():
     assert "a.b is 2 here, 1 on the first worker" in told({"a.b": "1"}, {"a.b": "2"}, formed=False)
     assert "--rdzv-endpoint" not in told({"a.b": "1"}, {"a.b": "2"}, formed=False)
     assert "than on others." in told({DATA: "1"}, {DATA: "2"}, formed=False)

@@ -1,4 +1,4 @@
-"""Members that live but do not hear each other: all open their connections anew, and who stays out of reach goes."""
+"""Live members that can't reach each other all reconnect, and one that stays unreachable is evicted."""
 
 from support.virtual import World
 
@@ -18,7 +18,7 @@ def job_of_two_nodes():
     return world, a, b
 
 
-def test_living_members_are_told_to_connect_anew():
+def test_live_members_that_cannot_reach_each_other_reconnect():
     world, a, b = job_of_two_nodes()
     before = world.view(a)
     complain(world, world.ids(a)[0], world.ids(b)[0])
@@ -31,7 +31,7 @@ def test_living_members_are_told_to_connect_anew():
     assert course.note_received(after) == after.epoch, "everybody enters it at once"
 
 
-def test_who_is_about_to_be_found_dead_is_lost_and_nothing_else():
+def test_a_complaint_about_a_dying_worker_causes_no_reconnect():
     world, a, b = job_of_two_nodes()
     world.run(10.0)  # what counts is the age of a complaint, not of the job
     victim = world.ids(b)[0]
@@ -43,7 +43,7 @@ def test_who_is_about_to_be_found_dead_is_lost_and_nothing_else():
     assert world.view(a).relinks == 0
 
 
-def test_one_side_of_a_cut_that_only_some_feel_has_to_go():
+def test_one_side_of_a_partial_partition_is_evicted():
     world, a, b = job_of_two_nodes()
     left, right = world.ids(a), world.ids(b)
     for _ in range(RECONNECTS_MAX + 1):
@@ -57,7 +57,7 @@ def test_one_side_of_a_cut_that_only_some_feel_has_to_go():
     assert "others cannot reach it" in world.view(a).reason
 
 
-def test_complaints_of_long_ago_are_forgiven():
+def test_old_complaints_expire():
     world, a, b = job_of_two_nodes()
     for turn in range(1, RECONNECTS_MAX + 3):
         complain(world, world.ids(a)[0], world.ids(b)[0])

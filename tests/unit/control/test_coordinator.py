@@ -164,7 +164,7 @@ def test_a_member_learns_of_the_witness_before_the_view_that_needed_it():
     assert to_member == [msg.NodeWelcome, msg.Roster, msg.NewView]
 
 
-def test_each_cut_takes_the_next_witness_and_no_other_change_takes_one():
+def test_each_partition_takes_the_next_witness_and_no_other_change_takes_one():
     primary = formed("abcde")
     for silent in "ed":
         primary.beating.remove(silent)
@@ -176,7 +176,7 @@ def test_each_cut_takes_the_next_witness_and_no_other_change_takes_one():
 
 
 @pytest.mark.parametrize(("silent_s", "is_waited_for"), [(2 * TIMEOUTS.heartbeat_s, False), (0.625, True)])
-def test_a_cut_is_not_judged_while_another_node_has_missed_two_heartbeats(silent_s, is_waited_for):
+def test_a_partition_is_not_decided_while_another_node_has_missed_two_heartbeats(silent_s, is_waited_for):
     primary = formed("abcde")
     primary.beating.remove("e")
     primary.runs(TIMEOUTS.suspicion_s - silent_s)
@@ -232,7 +232,7 @@ def successor(name, known_view, known_roster, **options):
 
 
 @pytest.mark.parametrize(("name", "other"), ["bc", "cb"])
-def test_each_successor_has_epochs_of_its_own_and_the_next_term(name, other):
+def test_each_new_primary_has_epochs_of_its_own_and_the_next_term(name, other):
     primary = successor(name, view(5, term=3), roster(term=3, claims=2))
     assert primary.views == []
     actions = primary.reconnects(other, view(5, term=3))
@@ -248,7 +248,7 @@ def test_the_next_term_follows_whichever_is_newer(view_term, roster_term):
     assert primary.views[0].term == 7
 
 
-def test_a_successor_goes_on_from_the_newest_view_that_any_node_has():
+def test_a_new_primary_continues_from_the_newest_view_that_any_node_has():
     primary = successor("b", view(5), roster())
     electorate = frozenset({"wb", "wc", "wx"})
     actions = primary.reconnects("c", view(6, "bc"), roster=roster(electorate=electorate | {"wy", "wz"}))
@@ -278,7 +278,7 @@ def test_a_fresh_primary_adopts_the_job_of_the_first_member_that_comes():
     assert primary.views[0].worker_ids() == ("wa", "wb")
 
 
-def test_a_successor_of_a_paused_job_gives_up_in_time():
+def test_a_new_primary_of_a_paused_job_gives_up_in_time():
     primary = Primary("b", view=view(5, "b", paused=True), roster=roster("b"), min_workers=2)
     primary.reconnects("b", view(5, "b", paused=True))
     assert not sent(primary.runs(TIMEOUTS.wait_for_workers_s - TICK_S), msg.Turned)
@@ -301,7 +301,7 @@ def test_a_full_job_admits_nodes_that_it_or_an_earlier_primary_has_admitted():
     assert not sent(formed("ab", terms=terms).connects("c", roster=roster("ab")), msg.NodeWelcome)
 
 
-def test_one_too_many_is_refused_once_all_nodes_have_shown_that_they_live():
+def test_a_node_beyond_the_limit_is_refused_once_all_nodes_have_sent_a_heartbeat():
     primary = formed("ab", terms=msg.Terms(max_nodes=2))
     for _ in range(2):
         assert primary.connects("c") == [Send("c", msg.Redirect(hint=("a", 7000))), Drop("c")]
@@ -517,7 +517,7 @@ def test_the_user_is_told_once_that_a_newcomer_has_to_wait(fate, min_workers, wa
     assert len(primary.views[-1].members) == 2
 
 
-def test_a_worker_that_differs_from_the_members_is_refused_by_a_successor_that_hears_of_it_first():
+def test_an_incompatible_worker_is_refused_by_a_new_primary_that_hears_of_it_first():
     primary = Primary("b", view=view(5, "c"), roster=roster("bc"))
     primary.reconnects("b", view(5, "c"), report=report("x", digest="other"))
     assert sent(primary.reconnects("c", view(5, "c")), msg.Turned).keys() == {"b"}
@@ -540,7 +540,7 @@ def test_nodes_that_ask_for_the_newest_view_get_it_whichever_it_is():
     assert primary.hears("b", msg.Resend()) == [Send("b", msg.NewView(view=primary.views[0]))]
 
 
-def test_a_long_life_at_a_place_makes_good_whatever_views_came_meanwhile():
+def test_a_long_lived_worker_resets_the_back_off_whatever_views_came_meanwhile():
     primary = formed("ab")
     for number in range(LOSSES_WITHOUT_BACK_OFF + 1):
         primary.now += TIMEOUTS.young_s
@@ -575,7 +575,7 @@ def test_a_worker_is_turned_away_only_when_its_node_can_hear_it():
     assert sent(actions, msg.Turned)["c"].worker_id == "late"
 
 
-def test_a_successor_compares_newcomers_with_the_members_even_if_their_node_is_gone_since():
+def test_a_new_primary_compares_joiners_with_the_members_even_if_their_node_is_gone_since():
     known = view(5, "c")
     primary = Primary("b", view=known, roster=roster("bcd"))
     primary.connects("b", report=report("new", digest="other"), view=known, roster=roster("bcd"))

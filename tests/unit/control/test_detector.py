@@ -1,4 +1,4 @@
-"""From signs to suspicion."""
+"""Failure detection: when a worker or a node counts as dead."""
 
 import pytest
 
@@ -25,7 +25,7 @@ TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0, start_timeout_s=60)
         ({"silence_s": 50, "stopped": True, "joined": False}, Evidence.STOPPED),
     ],
 )
-def test_signs_of_workers(signs, evidence):
+def test_failure_detection_for_workers(signs, evidence):
     assert detect_worker_failure(TIMEOUTS, **signs) is evidence
 
 
@@ -40,7 +40,7 @@ def test_signs_of_workers(signs, evidence):
         ({"disconnected_s": 9, "gone": True}, NodeLiveness.GONE),
     ],
 )
-def test_signs_of_nodes(signs, liveness):
+def test_failure_detection_for_nodes(signs, liveness):
     assert node_liveness(TIMEOUTS, **signs) is liveness
 
 

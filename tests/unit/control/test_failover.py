@@ -92,7 +92,7 @@ def test_a_later_seed_leads_only_when_the_earlier_ones_are_dead():
     assert run(failover, 10.0, {})[-1] == Promote()
 
 
-def test_who_is_no_seed_never_starts_a_job_and_gives_up():
+def test_a_node_that_is_no_seed_never_starts_a_job_and_gives_up():
     failover = search(own_address=("h", 9), seed_index=None)
     assert Promote() not in run(failover, 20.0, {})
     error = run(failover, 31.0, {})[-1]
@@ -100,7 +100,7 @@ def test_who_is_no_seed_never_starts_a_job_and_gives_up():
     assert "h:1: refused" in str(error)
 
 
-def test_who_has_answered_since_is_no_reason():
+def test_an_address_that_has_answered_since_is_not_named_as_a_problem():
     failover = search(own_address=("h", 9), seed_index=None)
     run(failover, 20.0, {})
     told = str(run(failover, 31.0, {A: "alive"})[-1])
@@ -150,7 +150,7 @@ def test_a_member_that_was_stopped_has_not_searched_meanwhile():
     assert isinstance(run(failover, 60.0, {B: "alive"})[-1], Fenced)
 
 
-def test_strangers_at_a_seed_end_the_search_before_the_job_only():
+def test_a_foreign_listener_at_a_seed_is_fatal_only_for_a_new_node():
     for error, kind in ((ProtocolError("x"), LaunchError), (AuthenticationError("x"), AuthenticationError)):
         verdict = run(search(), 0.0, {B: error})[-1]
         assert isinstance(verdict, kind)
@@ -169,7 +169,7 @@ def test_a_refusal_ends_the_search_always():
     assert isinstance(run(failover, 5.0, {B: RefusedError("no")})[-1], RefusedError)
 
 
-def test_whoever_stays_silent_is_named():
+def test_a_silent_listener_is_named():
     failover = search(own_address=("h", 9), seeds=(A,), seed_index=None)
     for i in range(SILENT_MAX - 1):
         assert not any(isinstance(a, ElasWaveError) for a in run(failover, float(i), {A: SilentPeer()}))
@@ -273,7 +273,7 @@ def test_each_kind_of_search_gives_up_after_its_own_time():
     ("kind", "unknown_holder"),
     [(AuthenticationError, "another job"), (SilentPeer, "a program"), (ProtocolError, "another program")],
 )
-def test_who_holds_a_seeds_port_is_named_if_it_is_known(kind, unknown_holder):
+def test_the_process_that_holds_a_seeds_port_is_named_if_it_is_known(kind, unknown_holder):
     error = kind("x")
     assert f"h:2 is in use by {unknown_holder}, which" in str(foreign_listener_error(B, error))
     error.add_note("process 7 (sshd)")

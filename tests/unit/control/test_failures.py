@@ -56,7 +56,7 @@ def test_errors_of_other_steps_do_not_add_up():
     assert told(Failures(), [view(n, "abcdefgh"[n - 1 :]) for n in range(1, 7)], ends) == [None] * 6
 
 
-def test_a_crew_of_long_ago_does_not_count():
+def test_the_members_of_an_old_view_do_not_count():
     """The job began with one worker, which fails when others are there."""
     failures = Failures()
     failures.published(view(1, "a"))

@@ -1,4 +1,4 @@
-"""Only who knows the secret, means the same connection and speaks now gets through."""
+"""The handshake admits only a peer with the same secret and context, and refuses replays."""
 
 import pytest
 

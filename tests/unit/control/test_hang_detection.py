@@ -22,7 +22,7 @@ from elaswave.control.protocol.messages import Await, Pulse
         ({"no_progress_s": 30.0, "hang_timeout_s": 10.0, "joined": False}, False),
     ],
 )
-def test_who_hangs(signs: dict, hangs: bool):
+def test_when_a_worker_counts_as_hung(signs: dict, hangs: bool):
     found = detect_worker_failure(Timeouts(), **{"awaited": True, **signs})
     assert (found is Evidence.HUNG) is hangs
 
@@ -40,7 +40,7 @@ def waiters(*pairs: str) -> set[str]:
     return {wait.first_report.by for wait in waits.cycle(6.0)}
 
 
-def test_circles_are_found_in_any_order_and_chains_are_none():
+def test_wait_cycles_are_found_in_any_order_and_chains_are_none():
     for pairs in itertools.permutations(["ab", "bc", "ca", "db"]):
         assert waiters(*pairs) == set("abc")
     assert waiters("ab", "bc", "db", "ac", "dc") == set()
@@ -87,7 +87,7 @@ def complain(
         world.run(1.0)
 
 
-def test_a_worker_that_does_not_go_on_is_taken_out_wherever_it_is_and_those_who_wait_stay():
+def test_a_hung_worker_is_evicted_on_any_node_and_its_waiters_stay():
     world, names, workers = formed()
     complain(world, workers, (0, 1), (1, 3), (2, 3), hung=3)
     view = world.view(names[0])

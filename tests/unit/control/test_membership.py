@@ -109,13 +109,13 @@ def test_a_worker_its_node_no_longer_lists_is_lost():
         (NodeLiveness.LIVE, Status.ALIVE),
     ],
 )
-def test_the_standing_of_a_node_decides_over_its_workers(liveness, expected):
+def test_the_liveness_of_a_node_decides_the_status_of_its_workers(liveness, expected):
     found = changes_in(state(view(member(0, "m0")), node("a", ["m0"], liveness=liveness)))
     assert found.statuses == {"m0": expected}
 
 
 @pytest.mark.parametrize("liveness", list(NodeLiveness))
-def test_a_fate_that_the_node_has_reported_stands(liveness):
+def test_a_workers_end_that_its_node_has_reported_takes_precedence(liveness):
     found = changes_in(state(view(member(0, "m0")), node("a", [], liveness=liveness, fates={"m0": Fate.DEPARTED})))
     assert found.statuses == {"m0": Status.DEPARTED}
 
@@ -202,7 +202,7 @@ def test_known_deaths_do_not_count(alive, lost, unknown, expected):
         (1, 2, True, False, False),
     ],
 )
-def test_a_split_job_goes_on_once(alive, unknown, witness, goes, took):
+def test_only_one_side_of_a_partition_continues(alive, unknown, witness, goes, took):
     refusal, took_witness = decide_partition(found_with(alive, 0, unknown), lambda: witness)
     assert (refusal == "") is goes
     assert took_witness is took
@@ -428,7 +428,7 @@ def test_ranks_begin_at_zero_when_nobody_is_left():
     assert assign_ranks([(home, worker) for worker in home.report.workers], free=(), staying=()) == {"x": 0, "y": 1}
 
 
-def test_who_has_the_last_view_is_told_the_difference_alone():
+def test_a_peer_with_the_previous_view_gets_only_the_delta():
     old = view(member(0, "m0"), member(1, "m1"))
     new = replace(old, epoch=6, members=old.members[:1])
     delta = delta_between(old, new)

@@ -267,7 +267,7 @@ def test_a_standby_takes_over_when_the_primary_is_killed():
     assert not world.ended
 
 
-def test_a_primary_that_says_goodbye_is_followed_up_at_once():
+def test_a_primary_that_signs_off_is_replaced_at_once():
     world, (first, second) = formed(hosts=["a", "a"])
     world.cores[first].sign_off(world.now)
     assert [one.message for one in world.cores[first].actions if isinstance(one, ToPeer)] == [Bye()]
@@ -373,7 +373,7 @@ def test_of_two_halves_only_the_one_with_the_witness_goes_on(shared):
         assert "witness" in str(world.ended[first])
 
 
-def test_a_short_cut_changes_nothing():
+def test_a_short_partition_changes_nothing():
     world, (first, second) = formed()
     world.partition([first], [second])
     world.run(0.5)
@@ -429,7 +429,7 @@ def test_a_worker_with_another_configuration_is_refused_and_the_job_stays():
     assert "torch 2.6" in world.workers[old].saw(Turned)[0].reason
 
 
-def test_a_stopped_primary_is_followed_up_and_gives_way_when_it_wakes():
+def test_a_stopped_primary_is_replaced_and_steps_down_when_it_resumes():
     world, (first, second, _) = formed(nodes=3)
     world.sleep(first)
     world.run(5)
@@ -457,7 +457,7 @@ def test_a_new_primary_that_was_stopped_listens_anew():
     assert world.view(third).ranks() == (3, 4, 5)
 
 
-def test_a_node_that_slept_forgives_everybody():
+def test_a_node_that_was_suspended_restarts_all_timeouts():
     world, (first, second, third) = formed(nodes=3)
     for name in (first, second, third):
         world.sleep(name)
@@ -481,7 +481,7 @@ def test_nodes_of_a_finished_job_do_not_mind_the_end_of_the_primary():
     assert not world.ended
 
 
-def test_epochs_rise_over_everything():
+def test_epochs_always_increase():
     world, (first, second, third) = formed(nodes=3, hosts=["a", "a", "a"], spares=1)
     for name in (second, first, third):
         world.kill(world.ids(name)[0])
@@ -572,7 +572,7 @@ def test_a_primary_that_has_to_wait_for_others_does_not_spin():
 @pytest.mark.parametrize(
     ("known", "order"), [(True, [NodeWelcome, NewView, Roster]), (False, [NodeWelcome, Roster, NewView])]
 )
-def test_who_was_left_behind_learns_that_before_it_learns_of_the_witness(known, order):
+def test_a_dropped_node_gets_the_newest_view_before_it_learns_of_the_witness(known, order):
     """And no newcomer has a view without knowing of which life of the job."""
     world, (first, second, third) = formed(nodes=3, workers=1)
     hello = world.cores[third].hello()

@@ -265,7 +265,7 @@ def test_a_node_that_is_turned_away_tells_its_workers_and_the_user_why_and_does_
     ("error", "kind", "turn"),
     [(RefusedError("no"), RefusedError, msg.Turn.REFUSED), (ProtocolError("HTTP"), LaunchError, msg.Turn.ENDED)],
 )
-def test_a_search_that_meets_a_stranger_ends_the_node(error, kind, turn):
+def test_a_search_that_meets_a_foreign_listener_ends_the_node(error, kind, turn):
     node = dialling(seeds="ab")
     to_worker, _ = node.gets(NodeCore.dial_failed, error)
     assert isinstance(node.core.error, kind)
@@ -298,7 +298,7 @@ def test_a_node_that_stops_fences_its_workers_and_signs_off():
 # -- as the primary --------------------------------------------------------------------------------------------
 
 
-def test_the_founder_chooses_the_terms_of_the_job_and_a_successor_keeps_them():
+def test_the_first_node_chooses_the_terms_of_the_job_and_a_new_primary_keeps_them():
     terms = msg.Terms(max_nodes=3, started="then", folder="runs/then")
     sent = primary(reserve_run=lambda: terms).hears_peer(1, hello("b"))
     assert of_kind(sent, msg.NodeWelcome) == [ToPeer(1, msg.NodeWelcome(index=1, started="then"))]
@@ -310,7 +310,7 @@ def test_the_founder_chooses_the_terms_of_the_job_and_a_successor_keeps_them():
     assert ToPeer(1, msg.NodeWelcome(index=2, started="then")) in successor.hears_peer(1, hello("c"))
 
 
-def test_a_successor_goes_on_from_its_newest_view():
+def test_a_new_primary_continues_from_its_newest_view():
     node = follower("b")
     node.core.failover.gone.add("c")
     actions = node.hears(msg.Bye()) + node.runs(TICK_S)

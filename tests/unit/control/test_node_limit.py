@@ -1,4 +1,4 @@
-"""--nnodes is an upper limit: who is one too many is refused at once, and who replaces a lost node never is."""
+"""--nnodes is an upper limit: a node beyond it is refused at once, and the replacement of a lost node never is."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ def full(hosts=(None, None)):
     return formed(hosts=hosts, max_nodes=2, seeds=2, limits=JobLimits(min_nodes=2, terms=TERMS))
 
 
-def test_one_too_many_is_refused_at_once_and_told_by_whom_and_what_to_do():
+def test_a_node_beyond_the_limit_is_refused_at_once_with_the_job_and_a_remedy():
     world, (first, second) = full()
     view, third = world.view(first), world.node(2, max_nodes=2)
     assert world.run_until(lambda: third in world.ended) < 1.0
@@ -52,7 +52,7 @@ def test_a_start_is_refused_while_the_script_of_the_first_still_prepares():
 
 
 @pytest.mark.parametrize("fate", ["killed", "killed beside the primary", "stopped", "cut off"])
-def test_who_replaces_a_lost_node_waits_until_its_place_is_free(fate: str):
+def test_the_replacement_of_a_lost_node_waits_until_its_slot_is_free(fate: str):
     world, (first, second) = full(("a", "a" if "beside" in fate else "b"))
     if fate == "stopped":
         world.sleep(second)
@@ -68,7 +68,7 @@ def test_who_replaces_a_lost_node_waits_until_its_place_is_free(fate: str):
     assert {member.node_id for member in world.view(first).members} == {first, third}
 
 
-def test_a_place_is_free_as_soon_as_its_node_says_that_it_leaves():
+def test_a_slot_is_free_as_soon_as_its_node_says_that_it_leaves():
     world, (_, second) = full()
     world.cores[second].workers.leave(world.now)
     world.cores[second].advance(world.now)
@@ -86,7 +86,7 @@ def test_a_job_that_is_being_stopped_takes_nobody_in():
     assert isinstance(world.ended[second], RefusedError)
 
 
-def test_a_node_that_begins_anew_takes_its_own_place():
+def test_a_node_that_restarts_takes_its_own_slot():
     world, (_, second) = full()
     world.sleep(second)
     again = world.node(2, host=world.cores[second].entry.host_id, max_nodes=2)
@@ -108,7 +108,7 @@ def test_the_limit_outlives_the_primary():
     assert "it has 2 nodes, and its --nnodes allows no more" in str(world.ended[another])
 
 
-def test_who_was_taken_in_is_never_refused_by_the_next_primary():
+def test_an_admitted_node_is_never_refused_by_the_next_primary():
     world, nodes = formed(3, 1, max_nodes=3, limits=JobLimits(min_nodes=3, terms=Terms(max_nodes=3)))
     world.run(1)
     world.kill_node(nodes[0])

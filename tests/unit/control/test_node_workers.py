@@ -1,4 +1,4 @@
-"""What a node does about its workers: whom it kills and whom it lets go, who takes whose place, what it reports."""
+"""A node supervises its workers: which it kills, which spare replaces which worker, and what it reports."""
 
 import re
 from dataclasses import dataclass, field, replace
@@ -100,14 +100,14 @@ def node() -> Node:
     return node
 
 
-def test_places_are_filled_from_the_lowest(node: Node) -> None:
+def test_local_ranks_are_filled_from_the_lowest(node: Node) -> None:
     assert [worker.local_rank for worker in node.workers.report().workers] == [0, 1]
     node.workers.death_sign(node.now, "a", Evidence.EXIT)
     node.join("c")
     assert {worker.worker_id: worker.local_rank for worker in node.workers.report().workers} == {"b": 1, "c": 0}
 
 
-def test_who_says_goodbye_is_not_killed(node: Node) -> None:
+def test_a_worker_that_signs_off_is_not_killed(node: Node) -> None:
     node.workers.on_message(node.now, "a", Bye())
     assert node.done(Kill) == []
     node.workers.death_sign(node.now, "b", Evidence.MUTEX)
@@ -131,7 +131,7 @@ def test_the_death_of_a_spare_is_no_loss(node: Node) -> None:
     assert node.done(Death) == []
 
 
-def test_a_process_that_ended_before_its_first_word_is_not_killed_later(node: Node) -> None:
+def test_a_process_that_ended_before_its_hello_is_not_killed_later(node: Node) -> None:
     """Its number may be somebody else's by then."""
     node.workers.expect(node.now, "c", 7)
     node.workers.death_sign(node.now, "c", Evidence.LAUNCHER)
@@ -139,7 +139,7 @@ def test_a_process_that_ended_before_its_first_word_is_not_killed_later(node: No
     assert node.done(Kill) == []
 
 
-def test_who_hangs_goes_when_others_wait_for_it_and_its_time_is_up(node: Node) -> None:
+def test_a_hung_worker_is_killed_when_others_wait_for_it_and_its_time_is_up(node: Node) -> None:
     for worker_id in "ab":
         node.workers.on_message(node.now, worker_id, Pulse(points=1, patience_s=4.0))
     for delay_s, killed in ((3.5, []), (0.5, ["a"])):
@@ -151,7 +151,7 @@ def test_who_hangs_goes_when_others_wait_for_it_and_its_time_is_up(node: Node) -
         assert node.done(Kill) == killed
 
 
-def test_a_member_that_the_primary_takes_out_is_lost_at_once(node: Node) -> None:
+def test_a_member_that_the_primary_evicts_is_lost_at_once(node: Node) -> None:
     node.workers.evict(node.now, "x", "it was never here")
     node.workers.evict(node.now, "a", "deadlock")
     assert node.workers.report().evidence == {"a": "deadlock"}
@@ -160,13 +160,13 @@ def test_a_member_that_the_primary_takes_out_is_lost_at_once(node: Node) -> None
     assert node.done(Kill) == ["a"]
 
 
-def test_who_comes_to_a_free_place_says_whom_it_replaces(node: Node) -> None:
+def test_a_worker_at_a_free_local_rank_reports_whom_it_replaces(node: Node) -> None:
     node.workers.death_sign(node.now, "b", Evidence.EXIT)
     node.join("c", place=1)
     assert {worker.worker_id: worker.replaces for worker in node.workers.report().workers} == {"a": "", "c": "b"}
 
 
-def test_who_is_fenced_and_does_not_stop_is_killed_once(node: Node) -> None:
+def test_a_fenced_worker_that_does_not_stop_is_killed_once(node: Node) -> None:
     node.view("b")
     assert node.done(Turned) == ["a"]
     for delay_s, killed in ((0.9, []), (0.1, ["a"]), (1.0, [])):
@@ -176,7 +176,7 @@ def test_who_is_fenced_and_does_not_stop_is_killed_once(node: Node) -> None:
         assert node.done(Kill) == killed
 
 
-def test_a_complaint_counts_until_the_worker_speaks(node: Node) -> None:
+def test_a_complaint_counts_until_the_workers_next_message(node: Node) -> None:
     """A process that is stopped gets less time when others miss it."""
     node.stopped.add(ord("a"))
     node.workers.suspected("a")
@@ -213,7 +213,7 @@ def test_members_of_a_job_that_waits_are_dismissed_and_do_not_count_as_dead(node
     assert node.workers.has_left
 
 
-def test_a_leaving_node_does_not_wait_for_scripts_behind_their_training(node: Node) -> None:
+def test_a_leaving_node_does_not_wait_for_scripts_past_their_training(node: Node) -> None:
     assert not node.workers.is_past_training
     node.workers.on_message(node.now, "a", Pulse(step=9, stage=AFTER_TRAINING))
     assert node.workers.is_past_training
@@ -225,7 +225,7 @@ def test_a_leaving_node_does_not_wait_for_scripts_behind_their_training(node: No
     assert node.workers.has_finished("b")
 
 
-def test_a_spare_that_must_know_its_place_first_joins_after_it_was_given_one(node: Node) -> None:
+def test_a_spare_that_must_know_its_rank_first_joins_after_it_was_given_one(node: Node) -> None:
     assert node.connect("s", spare=True) is None
     node.workers.on_message(node.now, "s", Standby())
     node.runs(10 * TIMEOUTS.start_timeout_s, s=Pulse())
@@ -400,7 +400,7 @@ def test_members_hear_of_ready_spares_when_they_join_and_not_with_every_view():
     assert [type(action.message) for action in node.workers.actions] == [NewView]
 
 
-def test_a_spare_that_gets_ready_late_still_takes_the_free_place(node: Node):
+def test_a_spare_that_gets_ready_late_still_takes_the_free_local_rank(node: Node):
     node.workers.death_sign(node.now, "b", Evidence.EXIT)
     assert node.workers.spare_for(node.now, 1) is None
     node.join("s", spare=True)

@@ -22,7 +22,7 @@ def retire(world, name, *local_ranks):
     world.run(0.5)
 
 
-def test_a_rank_is_coming_from_its_loss_until_its_launcher_gives_up():
+def test_a_replacement_is_pending_from_the_failure_until_the_launcher_gives_up():
     world, (first, second) = formed(2, 2)
     survivors = [*world.ids(first), world.ids(second)[1]]
     world.kill(world.ids(second)[0])
@@ -33,7 +33,7 @@ def test_a_rank_is_coming_from_its_loss_until_its_launcher_gives_up():
     assert world.view(first).epoch == 2
 
 
-def test_of_two_lost_ranks_of_a_node_the_one_is_coming_that_gets_a_process():
+def test_of_two_lost_ranks_of_a_node_only_the_one_that_gets_a_process_is_pending():
     world, (first, second) = formed(2, 2)
     for worker_id in world.ids(second):
         world.kill(worker_id)
@@ -45,7 +45,7 @@ def test_of_two_lost_ranks_of_a_node_the_one_is_coming_that_gets_a_process():
     assert world.view(first).ranks() == (0, 1, 3)
 
 
-def test_a_place_that_is_retired_before_the_view_of_its_loss_hides_no_other():
+def test_a_local_rank_that_is_retired_before_the_view_of_its_loss_hides_no_other():
     world, (first, second) = formed(2, 2)
     victim, next_victim = world.ids(second)
     world.kill(victim)
@@ -56,7 +56,7 @@ def test_a_place_that_is_retired_before_the_view_of_its_loss_hides_no_other():
     assert beliefs_of(world, world.ids(first)[0]) == [(2,), (2,)]
 
 
-def test_nothing_comes_from_a_node_that_leaves_later_and_a_new_node_fills_its_rank():
+def test_a_leaving_node_has_no_pending_replacement_and_a_new_node_fills_its_rank():
     world, (first, second) = formed(2, 1)
     world.kill(world.ids(second)[0])
     world.run(0.5)
@@ -68,7 +68,7 @@ def test_nothing_comes_from_a_node_that_leaves_later_and_a_new_node_fills_its_ra
     assert world.view(first).epoch == 2
 
 
-def test_a_new_primary_tells_that_nothing_comes_from_the_old_one():
+def test_a_new_primary_reports_that_the_old_ones_node_sends_no_replacement():
     world, (first, second, third) = formed(3, 1)
     world.kill(world.ids(first)[0])
     world.run(0.5)

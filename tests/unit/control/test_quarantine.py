@@ -1,4 +1,4 @@
-"""Places that lose their workers young again and again have to wait; others, and planned leaves, do not."""
+"""Crash-loop back-off: a slot whose workers keep failing early has to wait; others, and planned leaves, do not."""
 
 import pytest
 from support.virtual import World, formed
@@ -26,7 +26,7 @@ def lose(quarantine: Quarantine, times: int, *, lived_s: float = 1.0, lost: bool
     return now
 
 
-def test_the_rest_doubles_up_to_a_limit():
+def test_the_back_off_doubles_up_to_a_limit():
     rests = [back_off_s(losses) for losses in range(LOSSES_WITHOUT_BACK_OFF + 12)]
     assert rests[: LOSSES_WITHOUT_BACK_OFF + 1] == [0.0] * (LOSSES_WITHOUT_BACK_OFF + 1)
     assert rests[LOSSES_WITHOUT_BACK_OFF + 1 : LOSSES_WITHOUT_BACK_OFF + 4] == [
@@ -47,7 +47,7 @@ def test_the_rest_doubles_up_to_a_limit():
         ({"times": 9, "lived_s": 29.0}, True),
     ],
 )
-def test_who_has_to_wait(given: dict, waits: bool):
+def test_only_a_crash_looping_slot_gets_a_back_off(given: dict, waits: bool):
     quarantine = Quarantine(young_s=30.0)
     now = lose(quarantine, **given)
     assert ("new" in quarantine.update_waiting(now, {"new": PLACE, "elsewhere": OTHER})) is waits
@@ -55,7 +55,7 @@ def test_who_has_to_wait(given: dict, waits: bool):
     assert not quarantine.update_waiting(now + BACK_OFF_MAX_S, {"new": PLACE})
 
 
-def test_a_long_life_makes_good():
+def test_a_long_lived_worker_resets_the_back_off():
     quarantine = Quarantine(young_s=30.0)
     now = lose(quarantine, 1, lived_s=100.0, start=lose(quarantine, LOSSES_WITHOUT_BACK_OFF + 1))
     assert not quarantine.update_waiting(lose(quarantine, LOSSES_WITHOUT_BACK_OFF, start=now), {"new": PLACE})

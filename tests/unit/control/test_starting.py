@@ -25,12 +25,12 @@ def given_up(workers: NodeWorkers, *times: float) -> dict[float, list[str]]:
     return found
 
 
-def test_who_takes_too_long_is_killed_once() -> None:
+def test_a_process_that_exceeds_the_start_timeout_is_killed_once() -> None:
     late = str(Evidence.NEVER_JOINED)
     assert given_up(expecting(set()), 109.9, 110.0, 111.0) == {109.9: [], 110.0: [late], 111.0: []}
 
 
-def test_who_is_stopped_is_killed_after_a_lease() -> None:
+def test_a_stopped_process_is_killed_after_a_lease() -> None:
     stopped = {7}
     workers = expecting(stopped)
     assert given_up(workers, 101.0) == {101.0: []}
@@ -50,7 +50,7 @@ def test_workers_count_as_starting_while_the_fork_server_imports() -> None:
     assert workers.report().coming == 0
 
 
-def test_who_has_introduced_itself_is_no_matter_of_this() -> None:
+def test_a_process_that_has_connected_is_no_longer_watched_as_starting() -> None:
     workers = expecting({7})
     assert workers.connected(100.0, WorkerHello(version=1, worker_id="a", local_rank=0, spare=False), 7) is None
     workers.tick(100.1)

@@ -23,7 +23,7 @@ def state(
     return MembershipState(view=VIEW, nodes={"n": node}, min_workers=min_workers)
 
 
-def test_changes_gather_from_the_first_one_on() -> None:
+def test_changes_are_coalesced_from_the_first_one_on() -> None:
     timers = Timers(TIMEOUTS, lacks_workers_since=None)
     assert timers.with_due_times(1.0, state("a"), may_lose_more_nodes=False).join_due == 0.0
     assert not timers
@@ -35,7 +35,7 @@ def test_changes_gather_from_the_first_one_on() -> None:
     assert timers.next_deadline is None
 
 
-def test_a_cut_is_judged_only_once_it_is_clear_who_is_cut_off() -> None:
+def test_a_partition_is_decided_only_once_it_is_clear_who_is_cut_off() -> None:
     timers, cut = Timers(TIMEOUTS, lacks_workers_since=None), state(liveness=NodeLiveness.UNKNOWN)
     assert timers.with_due_times(1.0, cut, may_lose_more_nodes=True).loss_due == 1.125
     assert timers.with_due_times(1.0625, cut, may_lose_more_nodes=True).loss_due == 1.1875

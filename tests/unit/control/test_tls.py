@@ -42,7 +42,7 @@ def talk(one, other, seen=None):
     return got
 
 
-def test_what_is_said_arrives_and_cannot_be_read(files):
+def test_messages_arrive_and_are_encrypted(files):
     one, other = channel(Tls(*files["one"]), initiator=True), channel(Tls(*files["two"]), initiator=False)
     seen, said = bytearray(), [Pulse(stage="forward"), Pulse(stage="backward" * 5000)]
     for message in said:
@@ -59,7 +59,7 @@ def test_an_authority_vouches_for_both_sides(files):
 
 
 @pytest.mark.parametrize("initiator", [True, False])
-def test_a_stranger_to_the_authority_is_refused(files, initiator):
+def test_a_certificate_of_another_authority_is_refused(files, initiator):
     """Whoever dials."""
     member, stranger = Tls(*files["member"], files["authority"][0]), Tls(*files["one"])
     one, other = channel(member, initiator=initiator), channel(stranger, initiator=not initiator)
@@ -88,7 +88,7 @@ def pass_on(one, other, middle):
                 held[far] = b""
 
 
-def test_nobody_can_stand_in_the_middle(files):
+def test_a_man_in_the_middle_is_refused(files):
     one, other = channel(Tls(*files["one"]), initiator=True), channel(Tls(*files["one"]), initiator=False)
     with pytest.raises(AuthenticationError, match="secret"):
         pass_on(one, other, Tls(*files["two"]))

@@ -150,7 +150,7 @@ def test_a_reflected_handshake_is_refused():
         one.receive(bytes(one.outgoing))
 
 
-def test_a_stranger_is_told_by_its_first_bytes():
+def test_a_foreign_protocol_is_recognized_by_its_first_bytes():
     one, _ = pair()
     with pytest.raises(ProtocolError, match=r"it sent b'SSH-2\.0") as caught:
         one.receive(b"SSH-2.0-OpenSSH")
@@ -186,7 +186,7 @@ def frames_of(channel, *messages):
     ],
     ids=["repeated", "left out", "in another order", "changed", "not sealed"],
 )
-def test_what_somebody_in_between_does_is_refused(tamper):
+def test_tampered_frames_are_refused(tamper):
     one, other = pair()
     exchange(one, other)
     sent = frames_of(one, Pulse(stage="forward"), Pulse(stage="backward"))
@@ -194,7 +194,7 @@ def test_what_somebody_in_between_does_is_refused(tamper):
         other.receive(b"".join(tamper(*sent)))
 
 
-def test_what_was_said_elsewhere_is_refused():
+def test_frames_of_another_connection_are_refused():
     """To the same node earlier, or by itself."""
     one, other = pair()
     exchange(one, other)

@@ -1,4 +1,4 @@
-"""Scenarios are checked when read, and every fault strikes once."""
+"""Scenarios are checked when read, and every fault is injected once."""
 
 import contextlib
 import os
@@ -87,7 +87,7 @@ def test_a_claim_is_granted_once(tmp_path: Path) -> None:
     assert claim(tmp_path, 0, 2)
 
 
-def test_probe_strikes_at_its_point_only_once(tmp_path: Path) -> None:
+def test_a_fault_is_injected_at_its_point_only_once(tmp_path: Path) -> None:
     memory = Memory()
     fault = Fault(what=What.ERROR, ranks=(1,), step=3, phase="backward")
     probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: 1, Recorder((memory,)))
@@ -141,7 +141,7 @@ def test_a_fault_has_a_last_step(tmp_path: Path) -> None:
         late(4, "backward", JOB)
 
 
-def test_a_newcomer_is_hurt_before_it_has_a_step(tmp_path: Path) -> None:
+def test_a_new_worker_gets_its_fault_before_its_first_step(tmp_path: Path) -> None:
     fault = Fault(what=What.ERROR, ranks=(1,), step=7, phase="restore", newcomer=True)
     scenario = Scenario(fault=(fault,))
     injector = Injector(scenario, tmp_path, lambda: 1, Recorder())
@@ -153,7 +153,7 @@ def test_a_newcomer_is_hurt_before_it_has_a_step(tmp_path: Path) -> None:
         injector(1, "restore", job)
 
 
-def test_who_is_held_goes_on_when_let_go(tmp_path: Path) -> None:
+def test_a_held_worker_continues_when_it_is_released(tmp_path: Path) -> None:
     memory = Memory()
     fault = Fault(what=What.HOLD, ranks=(1,), step=3, phase="backward")
     probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: 1, Recorder((memory,)))
@@ -184,7 +184,7 @@ def committed(step: int) -> dict[str, object]:
     return {"t": 1.0, "kind": Kind.STEP_COMMITTED, "step": step}
 
 
-def test_nemesis_signals_the_process_that_holds_the_rank(tmp_path: Path, victim: int) -> None:
+def test_the_external_injector_signals_the_process_that_holds_the_rank(tmp_path: Path, victim: int) -> None:
     memory = Memory()
     external_injector = ExternalInjector(Scenario(fault=(Fault(ranks=(1,), step=3),)), tmp_path, Recorder((memory,)))
     external_injector.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(1)])
@@ -197,7 +197,7 @@ def test_nemesis_signals_the_process_that_holds_the_rank(tmp_path: Path, victim:
 @pytest.mark.parametrize(
     ("events", "strikes"), [([], 8), ([{"t": 1.0, "kind": Kind.SPARE, "what": "ready", "pid": 9}], 3)]
 )
-def test_nemesis_waits_for_a_spare_but_not_forever(
+def test_the_external_injector_waits_for_a_spare_but_not_forever(
     tmp_path: Path, victim: int, events: list[dict[str, object]], strikes: int
 ) -> None:
     memory = Memory()

@@ -29,7 +29,7 @@ LARGE = Limits(workers=6, agents=3, hosts=3, stages=2, micro_batches=8, steps=20
 SMALL = Limits(workers=2, agents=1, hosts=0, stages=1, micro_batches=4, steps=10, copies=1, free_bytes=1 << 40)
 
 
-def test_nobody_flips_bits_that_nobody_would_miss():
+def test_a_bit_flip_is_refused_for_a_job_that_would_not_detect_it():
     config = Config(model=Model(name=DEEPSPEED_MODEL_NAME))
     limits = limits_of(config, Path(), workers=2, agents=1, hosts=0)
     with pytest.raises(ConfigError, match="nobody would notice"):
@@ -66,12 +66,12 @@ def test_ready_scenarios_say_what_they_do_and_fit_a_job(path: Path) -> None:
         (Fault(what=What.FILL), "mount -t tmpfs"),
     ],
 )
-def test_what_this_job_cannot_have(fault: Fault, match: str) -> None:
+def test_faults_beyond_the_jobs_limits_are_refused(fault: Fault, match: str) -> None:
     with pytest.raises(ConfigError, match=match):
         check_limits("s.toml", (fault,), SMALL)
 
 
-def test_copies_need_somebody_to_hold_them() -> None:
+def test_faults_in_snapshots_need_a_job_with_snapshots() -> None:
     with pytest.raises(ConfigError, match="nobody holds snapshots"):
         check_limits("s.toml", (Fault(holder=0),), replace(SMALL, copies=0))
 
@@ -101,14 +101,14 @@ def test_victims_are_chosen_by_what_they_do(fault: Fault, ranks: tuple[int, ...]
     assert choose_victims(fault, ROLES, "0") == ranks
 
 
-def test_chance_is_a_function_of_the_seed() -> None:
+def test_random_victims_are_a_function_of_the_seed() -> None:
     drawn = [choose_victims(Fault(random=1, seed=seed), ROLES, "0") for seed in range(40)]
     assert drawn == [choose_victims(Fault(random=1, seed=seed), ROLES, "0") for seed in range(40)]
     assert set(drawn) == {(0,), (1,), (2,), (3,)}
     assert {choose_victims(Fault(random=1, stage=1, seed=seed), ROLES, "0") for seed in range(40)} == {(1,), (3,)}
 
 
-def test_the_first_names_the_victims(tmp_path: Path) -> None:
+def test_the_first_caller_chooses_the_victims(tmp_path: Path) -> None:
     assert agree_on_victims(tmp_path, "0", [2]) == (2,)
     assert agree_on_victims(tmp_path, "0", [3]) == (2,)
     assert agree_on_victims(tmp_path, "1", [3]) == (3,)
@@ -150,7 +150,7 @@ def state_of(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> None:
+def test_a_worker_that_is_stopped_for_a_while_continues(tmp_path: Path, sleeper: int) -> None:
     one, memory = external_injector(tmp_path, Fault(what=What.STOP, ranks=(0,), step=2, for_s=5.0))
     one.observe([joined(0, sleeper), committed(1)])
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
@@ -163,7 +163,7 @@ def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> Non
     assert [(event["what"], event["target_pid"]) for event in memory.events] == [("stop", sleeper), ("heal", sleeper)]
 
 
-def test_who_stops_itself_for_a_while_is_woken_up(tmp_path: Path, sleeper: int) -> None:
+def test_a_worker_that_stops_itself_for_a_while_gets_sigcont(tmp_path: Path, sleeper: int) -> None:
     one, memory = external_injector(tmp_path)
     os.kill(sleeper, signal.SIGSTOP)
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
@@ -250,7 +250,7 @@ def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> 
 # -- orders -------------------------------------------------------------------------------------------------------
 
 
-def test_workers_of_a_live_job_take_up_orders(tmp_path: Path) -> None:
+def test_workers_of_a_live_job_pick_up_requested_faults(tmp_path: Path) -> None:
     clock = SetClock(100.0)
     orders = FaultRequests(tmp_path, clock)
     assert orders.poll() == []
@@ -264,7 +264,7 @@ def test_workers_of_a_live_job_take_up_orders(tmp_path: Path) -> None:
     assert orders.poll() == []
 
 
-def test_what_is_timed_from_outside_and_done_inside_is_handed_over(tmp_path: Path) -> None:
+def test_a_self_injected_fault_with_an_external_trigger_is_requested_from_its_victim(tmp_path: Path) -> None:
     one, _ = external_injector(tmp_path, Fault(what=What.ERROR, stage=None, random=1, phase="vote", after=Kind.SPARE))
     one.observe([joined(0, 1), committed(7)])
     one.observe([{"t": 1.0, "kind": Kind.SPARE}])

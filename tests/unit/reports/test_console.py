@@ -146,7 +146,7 @@ def test_a_terminal_gets_a_live_display_and_is_given_back(terminal, tmp_path, mo
     assert "12/12" in text
 
 
-def test_a_worker_with_the_lowest_rank_speaks_for_all():
+def test_the_worker_with_the_lowest_rank_prints_for_all():
     run = MadeUpRun(steps=30, kills=[Kill(rank=0, step=11)])
     spoken = {}
     for rank in (0, 1, 2):

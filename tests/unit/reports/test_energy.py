@@ -35,7 +35,7 @@ def test_real_clocks_and_refusals_are_told():
     assert energy_text(found).endswith("1 requests were clipped or refused")
 
 
-def test_nobody_told():
+def test_a_run_without_energy_figures_reports_none():
     report = build_report(build_history(MadeUpRun().events, CONFIG))
     assert report.energy is None
     assert as_json(report)["energy"] is None

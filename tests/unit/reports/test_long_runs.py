@@ -44,7 +44,7 @@ def folder(tmp_path_factory):
     return written
 
 
-def test_a_report_from_folded_steps_finds_the_same(folder):
+def test_a_report_from_compacted_steps_finds_the_same(folder):
     history = read_long_history(folder, bytes_min=0)
     assert history.compacted.count > STEPS / 4
     report = build_report(history)

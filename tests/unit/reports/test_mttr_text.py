@@ -9,7 +9,7 @@ from elaswave.reports.mttr_text import HEADER, recovery_line, recovery_table
 FOUND = recoveries(build_history(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=1, step=14)]).events))
 
 
-def test_a_table_that_does_not_fit_is_turned():
+def test_a_table_that_does_not_fit_is_transposed():
     wide = recovery_table(FOUND).splitlines()[1:]
     assert recovery_table(FOUND, 200).splitlines()[1:] == wide
     assert len(wide) == 2 + len(FOUND)

@@ -150,7 +150,7 @@ def test_ticks_are_round_and_inside():
     assert nice_ticks(3, 3) == [3]
 
 
-def test_thinning_keeps_the_peaks():
+def test_downsampling_keeps_the_peaks():
     points = [(float(i), float(i == 777)) for i in range(10_000)]
     kept = downsample(points, 100)
     assert len(kept) <= 110

@@ -90,7 +90,7 @@ def a_run(folder, steps: int, *more: dict):
     return write_run(folder, [node, *events, *({"t": run.now + 9, **event} for event in more)], CONFIG)
 
 
-def test_commands_tell_how_a_run_stands(tmp_path, capsys, monkeypatch):
+def test_commands_show_the_status_of_a_run(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     going_on = a_run(tmp_path / "going", 6)
     stopped = a_run(tmp_path / "stopped", 6, {"kind": "ended", "status": 130})
@@ -112,7 +112,7 @@ def test_commands_tell_how_a_run_stands(tmp_path, capsys, monkeypatch):
     assert "is still running" in capsys.readouterr().err
 
 
-def test_the_page_says_so():
+def test_the_page_shows_the_status():
     events = [event for event in MadeUpRun().events if event.get("step", 0) <= 6]
     assert "The run is in progress." in page(build_report(build_history(events, CONFIG), over=False))
     assert "The run was lost." in page(build_report(build_history(events, CONFIG)))

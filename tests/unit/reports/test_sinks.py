@@ -17,7 +17,7 @@ def events_of(run: MadeUpRun, rank: int):
     return [e for e in run.events if e.get("rank") == rank and e["kind"] not in ("fault", "death")]
 
 
-def test_tensorboard_has_every_step_once_although_the_speaker_died(tmp_path):
+def test_tensorboard_has_every_step_once_although_the_logging_worker_died(tmp_path):
     run = MadeUpRun(steps=20, kills=[Kill(rank=0, step=8)])
     for rank in (0, 1, 2):
         sink = BackgroundSink(TensorBoard(tmp_path))
@@ -33,7 +33,7 @@ def test_tensorboard_has_every_step_once_although_the_speaker_died(tmp_path):
     assert curves.Scalars("recovery/detect_s")[0].value == pytest.approx(0.01)
 
 
-def test_a_worker_that_speaks_again_begins_a_new_file(tmp_path):
+def test_a_worker_that_logs_again_begins_a_new_file(tmp_path):
     run, sink = MadeUpRun(steps=3), TensorBoard(tmp_path)
     steps = [event for event in events_of(run, 1) if event["kind"] == "step_committed"]
     for event, lowest in zip(steps, (1, 0, 1), strict=True):

@@ -125,7 +125,7 @@ def test_the_launcher_tells_each_recovery_and_each_join_when_it_is_complete(seed
     assert [float(seconds) for _, seconds in ends] == pytest.approx([one.mttr_s for one in job.failures], abs=0.01)
 
 
-def test_a_long_run_whose_steps_are_folded_tells_the_same(tmp_path):
+def test_a_long_run_whose_steps_are_compacted_reports_the_same(tmp_path):
     job = MixedFaults(seed=8, num_steps=2000, fault_rate=0.008)
     folder = write_run(tmp_path, job.events, job.config)
     history = read_long_history(folder, bytes_min=0)
