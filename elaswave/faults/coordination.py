@@ -100,9 +100,7 @@ class FaultRequests:
         self._seen_files = names
         named_faults = []
         for name in new_files:
-            with contextlib.suppress(
-                ConfigError
-            ):  # written by somebody else: `request_faults` writes only what has been checked
+            with contextlib.suppress(ConfigError):  # somebody else's file: `request_faults` writes only valid ones
                 faults = load(self._folder / name).fault
                 named_faults += [
                     (f"{name.removesuffix('.toml')}.{number}", fault) for number, fault in enumerate(faults)

@@ -147,9 +147,7 @@ class RunState:
     _wait_step: int | None = None  # after which the survivors have begun a wait that has not ended
     _wait_began_t: float = 0.0
     _missed_faults: tuple[str, ...] = ()
-    _undetected_corruptions: dict[int, int] = field(
-        default_factory=dict
-    )  # by rank, the step from which it was made faulty
+    _undetected_corruptions: dict[int, int] = field(default_factory=dict)  # by rank, the step of the injection
     _rolled_back_epoch: int = 0  # steps that were committed in views up to this one are being repeated
     _is_reviewing: bool = False  # `doubtful_from` only holds until the repeated steps have been compared
     _has_node_ended_job: bool = False
@@ -400,9 +398,8 @@ class RunState:
         if self.script is not None:  # its members are nodes
             return None
         known_ends = {*self._dead_workers, *self._left_workers, *(worker_id for _, worker_id, _ in members)}
-        has_unexplained_end = any(
-            rank_state.worker_id not in known_ends for rank_state in self.members
-        )  # as when its node is lost
+        # A worker ends without an event when its node is lost.
+        has_unexplained_end = any(rank_state.worker_id not in known_ends for rank_state in self.members)
         for rank_state in self.rank_states.values():
             rank_state.is_member = False
         for member in members:

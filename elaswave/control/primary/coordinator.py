@@ -337,9 +337,8 @@ class Coordinator:
         has_work = self._needs_decision or is_waiting or self._registry.has_liveness_changed(now)
         if has_work or self._has_new_waits:
             workers = sum(len(node.report.workers) for node in self._registry.nodes.values())
-            self._next_decision_at = (
-                now + workers * self.timeouts.decision_gap_s
-            )  # a decision's cost grows with the job
+            # A decision's cost grows with the job.
+            self._next_decision_at = now + workers * self.timeouts.decision_gap_s
         if self._has_new_waits and self.replicated.view is not None:
             self._look_for_deadlock(now, self.replicated.view, actions)
         self._needs_decision = self._has_new_waits = False

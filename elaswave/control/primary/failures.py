@@ -125,7 +125,7 @@ class Failures:
 
 WorkerLocation = tuple[str, int, int]  # host, index of the node, local rank
 
-LOSSES_WITHOUT_BACK_OFF = 3  # this many early losses in a row have no consequences
+GRACE_LOSSES = 3  # this many early losses in a row have no consequences
 BACK_OFF_MIN_S = 2.0
 BACK_OFF_MAX_S = 60.0
 """The first back-off, which doubles with each further early failure, and its limit."""
@@ -137,9 +137,9 @@ def _location_of(node: NodeState, worker: WorkerRecord) -> WorkerLocation:
 
 def back_off_s(losses: int) -> float:
     """Return the crash-loop back-off in seconds for a slot whose last `losses` workers failed soon after joining."""
-    if losses <= LOSSES_WITHOUT_BACK_OFF:
+    if losses <= GRACE_LOSSES:
         return 0.0
-    doublings = min(losses - LOSSES_WITHOUT_BACK_OFF - 1, 30)  # more would overflow a float in the end
+    doublings = min(losses - GRACE_LOSSES - 1, 30)  # more would overflow a float in the end
     return min(BACK_OFF_MAX_S, BACK_OFF_MIN_S * 2.0**doublings)
 
 

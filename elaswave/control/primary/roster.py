@@ -36,9 +36,7 @@ class NodeRegistry:
     primary_id: str  # node that the primary runs in; alive while connected
     timeouts: Timeouts
     nodes: dict[str, KnownNode] = field(default_factory=dict)  # by node id
-    liveness_by_node: dict[str, NodeLiveness] = field(
-        default_factory=dict
-    )  # of each node, as of the last `update_liveness`
+    liveness_by_node: dict[str, NodeLiveness] = field(default_factory=dict)  # as of the last `update_liveness`
     resumed_at: float = float("-inf")  # when this process last resumed after it was suspended
     _sent_roster: msg.Roster | None = None  # the newest that was sent
     _full_view: msg.NewView | None = None  # one message for all nodes, so that it is packed once

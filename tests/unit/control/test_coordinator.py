@@ -9,7 +9,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.control.primary import membership
 from elaswave.control.primary.actions import Drop, Published, RecordEvent, Send, Warn
 from elaswave.control.primary.coordinator import Coordinator
-from elaswave.control.primary.failures import LOSSES_WITHOUT_BACK_OFF, RECONNECTS_MAX, WITHIN_LEASES
+from elaswave.control.primary.failures import GRACE_LOSSES, RECONNECTS_MAX, WITHIN_LEASES
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.primary.roster import EPOCH_LEAP
 from elaswave.control.protocol import messages as msg
@@ -507,7 +507,7 @@ def test_a_complaint_about_a_node_that_the_primary_misses_too_brings_no_view_of_
 )
 def test_the_user_is_told_once_that_a_newcomer_has_to_wait(fate, min_workers, waits):
     primary = formed("ab", min_workers=min_workers)
-    for number in range(LOSSES_WITHOUT_BACK_OFF + 1):
+    for number in range(GRACE_LOSSES + 1):
         primary.hears("b", report(fates={primary.views[-1].worker_ids()[1]: fate}))
         actions = primary.hears("b", report(f"new{number}"))
     records = [action.fields for action in actions + primary.runs(1.0) if isinstance(action, RecordEvent)]
@@ -542,7 +542,7 @@ def test_nodes_that_ask_for_the_newest_view_get_it_whichever_it_is():
 
 def test_a_long_lived_worker_resets_the_back_off_whatever_views_came_meanwhile():
     primary = formed("ab")
-    for number in range(LOSSES_WITHOUT_BACK_OFF + 1):
+    for number in range(GRACE_LOSSES + 1):
         primary.now += TIMEOUTS.young_s
         primary.gets(Coordinator.resumed)
         primary.hears("a", report(f"a{number}"))

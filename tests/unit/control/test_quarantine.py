@@ -4,13 +4,7 @@ import pytest
 from support.virtual import World, formed
 
 from elaswave.control.detector import Timeouts
-from elaswave.control.primary.failures import (
-    BACK_OFF_MAX_S,
-    BACK_OFF_MIN_S,
-    LOSSES_WITHOUT_BACK_OFF,
-    Quarantine,
-    back_off_s,
-)
+from elaswave.control.primary.failures import BACK_OFF_MAX_S, BACK_OFF_MIN_S, GRACE_LOSSES, Quarantine, back_off_s
 from elaswave.control.primary.membership import JobLimits
 
 PLACE, OTHER = ("host", 0, 1), ("host", 1, 1)
@@ -27,21 +21,17 @@ def lose(quarantine: Quarantine, times: int, *, lived_s: float = 1.0, lost: bool
 
 
 def test_the_back_off_doubles_up_to_a_limit():
-    rests = [back_off_s(losses) for losses in range(LOSSES_WITHOUT_BACK_OFF + 12)]
-    assert rests[: LOSSES_WITHOUT_BACK_OFF + 1] == [0.0] * (LOSSES_WITHOUT_BACK_OFF + 1)
-    assert rests[LOSSES_WITHOUT_BACK_OFF + 1 : LOSSES_WITHOUT_BACK_OFF + 4] == [
-        BACK_OFF_MIN_S,
-        2 * BACK_OFF_MIN_S,
-        4 * BACK_OFF_MIN_S,
-    ]
+    rests = [back_off_s(losses) for losses in range(GRACE_LOSSES + 12)]
+    assert rests[: GRACE_LOSSES + 1] == [0.0] * (GRACE_LOSSES + 1)
+    assert rests[GRACE_LOSSES + 1 : GRACE_LOSSES + 4] == [BACK_OFF_MIN_S, 2 * BACK_OFF_MIN_S, 4 * BACK_OFF_MIN_S]
     assert rests[-1] == BACK_OFF_MAX_S
 
 
 @pytest.mark.parametrize(
     ("given", "waits"),
     [
-        ({"times": LOSSES_WITHOUT_BACK_OFF}, False),
-        ({"times": LOSSES_WITHOUT_BACK_OFF + 1}, True),
+        ({"times": GRACE_LOSSES}, False),
+        ({"times": GRACE_LOSSES + 1}, True),
         ({"times": 9, "lost": False}, False),
         ({"times": 9, "lived_s": 30.0}, False),
         ({"times": 9, "lived_s": 29.0}, True),
@@ -57,8 +47,8 @@ def test_only_a_crash_looping_slot_gets_a_back_off(given: dict, waits: bool):
 
 def test_a_long_lived_worker_resets_the_back_off():
     quarantine = Quarantine(young_s=30.0)
-    now = lose(quarantine, 1, lived_s=100.0, start=lose(quarantine, LOSSES_WITHOUT_BACK_OFF + 1))
-    assert not quarantine.update_waiting(lose(quarantine, LOSSES_WITHOUT_BACK_OFF, start=now), {"new": PLACE})
+    now = lose(quarantine, 1, lived_s=100.0, start=lose(quarantine, GRACE_LOSSES + 1))
+    assert not quarantine.update_waiting(lose(quarantine, GRACE_LOSSES, start=now), {"new": PLACE})
 
 
 def world_of_two(min_workers: int) -> tuple[World, str]:
@@ -69,7 +59,7 @@ def world_of_two(min_workers: int) -> tuple[World, str]:
 
 def flap(world: World, node: str) -> None:
     """Lose the node's worker as often as it is free to, and once more; another one comes."""
-    for _ in range(LOSSES_WITHOUT_BACK_OFF + 1):
+    for _ in range(GRACE_LOSSES + 1):
         world.kill(world.ids(node)[0])
         world.run(0.1)
         world.worker(node, 0)

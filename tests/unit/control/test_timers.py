@@ -11,9 +11,7 @@ MEMBER = ViewMember(rank=0, worker_id="a", node_id="n", host_id="h", pid=1)
 VIEW = View(epoch=1, members=(MEMBER,), reason="")
 
 
-def state(
-    *workers: str, liveness: NodeLiveness = NodeLiveness.LIVE, coming: int = 0, min_workers: int = 1
-) -> MembershipState:
+def state(*workers: str, liveness=NodeLiveness.LIVE, coming: int = 0, min_workers: int = 1) -> MembershipState:
     """A job of one member, whose node reports these workers."""
     records = tuple(
         WorkerRecord(worker_id=worker, pid=1, local_rank=0, join=Join(), member=worker == "a") for worker in workers

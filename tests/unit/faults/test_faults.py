@@ -201,14 +201,12 @@ def test_the_external_injector_waits_for_a_spare_but_not_forever(
     tmp_path: Path, victim: int, events: list[dict[str, object]], strikes: int
 ) -> None:
     memory = Memory()
-    external_injector = ExternalInjector(
-        Scenario(fault=(Fault(ranks=(1,), step=3, spare_by=8),)), tmp_path, Recorder((memory,))
-    )
-    external_injector.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(2)])
+    injector = ExternalInjector(Scenario(fault=(Fault(ranks=(1,), step=3, spare_by=8),)), tmp_path, Recorder((memory,)))
+    injector.observe([{"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim}, committed(2)])
     assert memory.events == []
-    external_injector.observe(events)
+    injector.observe(events)
     for step in range(3, 10):
-        external_injector.observe([committed(step)])
+        injector.observe([committed(step)])
     assert [event["step"] for event in memory.events] == [strikes]
 
 

@@ -252,16 +252,14 @@ def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> 
 
 def test_workers_of_a_live_job_pick_up_requested_faults(tmp_path: Path) -> None:
     clock = SetClock(100.0)
-    orders = FaultRequests(tmp_path, clock)
-    assert orders.poll() == []
-    request_faults(
-        tmp_path, "late", Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), phase="vote"), Fault(ranks=(2,))))
-    )
-    assert orders.poll() == [], "looks only now and then"
+    requests = FaultRequests(tmp_path, clock)
+    assert requests.poll() == []
+    request_faults(tmp_path, "late", Scenario(fault=(Fault(what="error", ranks=(1,), phase="vote"), Fault(ranks=(2,)))))
+    assert requests.poll() == [], "looks only now and then"
     clock.now += 1.0
-    assert [(name, fault.ranks) for name, fault in orders.poll()] == [("late.0", (1,)), ("late.1", (2,))]
+    assert [(name, fault.ranks) for name, fault in requests.poll()] == [("late.0", (1,)), ("late.1", (2,))]
     clock.now += 1.0
-    assert orders.poll() == []
+    assert requests.poll() == []
 
 
 def test_a_self_injected_fault_with_an_external_trigger_is_requested_from_its_victim(tmp_path: Path) -> None:
