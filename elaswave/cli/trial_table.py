@@ -14,7 +14,7 @@ from elaswave.launch.restarts.agent.round_runner import AGAIN
 from elaswave.launch.worker.trial_course import STEPS, Kill, Milestone, Reached
 from elaswave.reports.comparison import compare
 from elaswave.reports.recoveries import recoveries
-from elaswave.state.numerics.attention_price import SUBJECT
+from elaswave.state.numerics.attention_overhead import SUBJECT
 
 KILLED_STEP = 4
 FALLBACK_SIGNS = (AGAIN, "not elastic", " processes: ")  # in the lines with which a job says why it isn't elastic

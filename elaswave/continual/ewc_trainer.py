@@ -171,7 +171,7 @@ class EWCTrainer(_KeepingImportances):
         yield
         parameters = dict(self.model.named_parameters())
         if replaced := {whole: parameters[name] for name, whole in wholes.items() if parameters[name] is not whole}:
-            from elaswave.engines.sharded.optimizers import use_shards
+            from elaswave.engines.sharded.optimizers.local_steps import use_shards
 
             use_shards(optimizer, replaced)
 

@@ -42,8 +42,8 @@ from math import ceil, lcm
 from typing import Any
 
 from elaswave.config import Numerics
-from elaswave.engines.sharded import memory
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.memory import estimates
 
 LINKS_BLOCK = 1 << 18  # elements of each worker in one exchange over links
 LINKS_BLOCK_MAX = 1 << 22  # of all together
@@ -253,7 +253,7 @@ def fsdp(job: JobSize) -> Cost:
     parts = _parts(job)
     exchange_s = job.batches * sum(_received(part, 8) / _device_bandwidth(part) for part in parts)
     return Cost(
-        device_bytes=16 * model.trained_elements / job.shards + memory.BLOCK_WIDTH * model.block_elements,
+        device_bytes=16 * model.trained_elements / job.shards + estimates.BLOCK_WIDTH * model.block_elements,
         received_bytes=job.batches * sum(_received(part, 8) for part in parts) + sum(_activation_bytes(job)),
         step_s=max(_compute_s(job) + _activations_s(job), exchange_s) + _scan_s(job, 28) / job.workers,
     )
@@ -304,7 +304,7 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 
     Snapshots go to the host and to other nodes; with NCCL, they travel while the next batches compute.
     """
-    width = memory.sum_width(job.numerics)
+    width = estimates.sum_width(job.numerics)
     model = _model_size(job, job.shards)
     shard_bytes = model.state_bytes / job.shards
     copied_bytes = _remote_copies(job) * shard_bytes
@@ -330,11 +330,11 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 
 
 def _device_bytes(job: JobSize, shards: int, *, nccl: bool) -> float:
-    nccl_bytes = memory.connection_bytes(shards, job.partners, job.per_node, job.numerics) if nccl else 0
-    return memory.device_bytes(_model_size(job, shards), shards, job.numerics) + nccl_bytes
+    nccl_bytes = estimates.connection_bytes(shards, job.partners, job.per_node, job.numerics) if nccl else 0
+    return estimates.device_bytes(_model_size(job, shards), shards, job.numerics) + nccl_bytes
 
 
-def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
+def _model_size(job: JobSize, shards: int) -> estimates.ModelSize:
     """Return the size of the model's part that one worker of a model-parallel group has.
 
     No expert is split, so all shards are counted as large as the largest.
@@ -346,12 +346,12 @@ def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
     elements /= job.partners
     block_elements = sum(part.model_parameters for part in _parts(job)) / job.layers
     # 12 bytes: a float32 weight and AdamW's two moments
-    return memory.ModelSize(state_bytes=12 * elements, trained_elements=elements, block_elements=block_elements)
+    return estimates.ModelSize(state_bytes=12 * elements, trained_elements=elements, block_elements=block_elements)
 
 
 def _host_bytes(job: JobSize, shards: int) -> float:
     """Return the host memory that a worker needs for its shard and its snapshots, in a job with so many `shards`."""
-    return memory.host_bytes(_model_size(job, memory.shards_of_buffers(shards)), shards, _remote_copies(job))
+    return estimates.host_bytes(_model_size(job, estimates.shards_of_buffers(shards)), shards, _remote_copies(job))
 
 
 def _remote_copies(job: JobSize) -> int:
@@ -392,7 +392,7 @@ def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
     survivors = job.workers - 1
     reshardings_s = [_moving_s(job, shards) for shards in (survivors, job.workers)]
     pinned_bytes = _host_bytes(job, job.workers)  # by the replacement
-    if memory.shards_of_buffers(job.workers) > survivors:
+    if estimates.shards_of_buffers(job.workers) > survivors:
         pinned_bytes += _host_bytes(job, survivors)
     has_room = survivors_fit(job)
     return Failure(
@@ -477,10 +477,10 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
 def _sent_width(job: JobSize, part: JobSize, nccl: bool) -> int:
     """Return the bytes in which one element of a gradient travels.
 
-    The gradient stays in bfloat16 where its receiver rounds it; see `sharded.sums`.
+    The gradient stays in bfloat16 where its receiver rounds it; see `sharded.gradients.sharded_sums`.
     """
     is_direct = part.workers <= part.per_node or (part.per_node == 1 and part.workers < job.workers)
-    return 2 if nccl and is_direct and job.numerics is not Numerics.FAST else memory.sum_width(job.numerics)
+    return 2 if nccl and is_direct and job.numerics is not Numerics.FAST else estimates.sum_width(job.numerics)
 
 
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:

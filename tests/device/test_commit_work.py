@@ -13,10 +13,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import elaswave as ew
 from elaswave.base.kernels import in_torch
-from elaswave.engines.sharded.flat_shards import pieces_of
 from elaswave.engines.sharded.grid import Degrees, Grid
-from elaswave.engines.sharded.shard_versions import ShardVersion
-from elaswave.engines.sharded.split_state import split_state
+from elaswave.engines.sharded.snapshots.flat_shards import pieces_of
+from elaswave.engines.sharded.snapshots.snapshot import ShardVersion
+from elaswave.engines.sharded.snapshots.split_state import split_state
 from elaswave.job import loop_of
 from elaswave.script.kept import Kept
 

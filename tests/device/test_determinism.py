@@ -16,7 +16,7 @@ from elaswave.core.joining import SoloClient
 from elaswave.job import loop_of
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.state.numerics import threads
-from elaswave.state.numerics.attention_price import CallCounter, describe_price
+from elaswave.state.numerics.attention_overhead import CallCounter, describe_price
 from elaswave.state.numerics.exemptions import exemptions
 
 DEVICE = torch.device("pretend", 0)

@@ -10,7 +10,7 @@ from elaswave.base.device_copies import fetch_all
 from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.config import Numerics
-from elaswave.engines.sharded.mapped_loading import _shard_on_device
+from elaswave.engines.sharded.memory.mapped_loading import _shard_on_device
 from elaswave.lab.bench.accelerator_parts import learning
 from elaswave.state.numerics.digests import Digests, digest_of_all
 from elaswave.state.numerics.sums import Sums

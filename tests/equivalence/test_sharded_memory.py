@@ -11,7 +11,7 @@ from support.lazy import needs
 from support.torchrun_job import ROOT, TrainJob, run_to_end
 
 from elaswave.config import Numerics
-from elaswave.engines.sharded.memory import ModelSize, device_bytes, host_bytes, least_device_bytes
+from elaswave.engines.sharded.memory.estimates import ModelSize, device_bytes, host_bytes, least_device_bytes
 
 SCRIPT = str(ROOT / "tests/support/sharded_memory_script.py")
 TRAINER = str(ROOT / "tests/support/sharded_trainer_script.py")

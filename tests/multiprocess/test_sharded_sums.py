@@ -11,8 +11,8 @@ from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
+from elaswave.engines.sharded.gradients.sharded_sums import Columns, ShardedSums
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.sums import Columns, ShardedSums
 
 WIDTH = 101
 BATCHES = 2

@@ -21,11 +21,11 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
 from elaswave.communicator.torch_group import TorchGroup
-from elaswave.engines.sharded import carried_group
+from elaswave.engines.sharded.collectives import backend_group
 
 SIZE, WIDTH = 3, 12
 used = Counter()
-carried_group.GATHERED_BYTES_MAX = 100
+backend_group.GATHERED_BYTES_MAX = 100
 
 
 def of_device():

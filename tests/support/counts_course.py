@@ -21,7 +21,7 @@ from elaswave.base.clock import Deadline
 from elaswave.communicator import inbox
 from elaswave.core import step as core_step
 from elaswave.core.member import Member
-from elaswave.engines.sharded import swap
+from elaswave.engines.sharded.recovery import standby_swap
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.node_client import NodeClient
@@ -169,8 +169,8 @@ def _ignore_times() -> None:
     """Decide as on a machine that is fast enough for everything."""
     _replace(inbox, "LEFT_BEHIND_S", PATIENCE_S)
     _replace(admission, "PATIENCE_S", PATIENCE_S)
-    _replace(swap, "REPLAY_S", PATIENCE_S)
-    _replace(swap, "SHARD_BYTES_MIN", 0)  # so that tiny shards are swapped as real ones are
+    _replace(standby_swap, "REPLAY_S", PATIENCE_S)
+    _replace(standby_swap, "SHARD_BYTES_MIN", 0)  # so that tiny shards are swapped as real ones are
     _replace(Budget, "is_due", lambda budget, now_s, *, is_useful: is_useful or not budget.costs_s)
 
 

@@ -8,8 +8,8 @@ import os
 
 import torch
 
-from elaswave.engines.sharded.host_shards import ShardMemory
-from elaswave.engines.sharded.snapshots import Snapshots
+from elaswave.engines.sharded.snapshots.host_buffers import ShardMemory
+from elaswave.engines.sharded.snapshots.store import Snapshots
 from elaswave.script.loop.membership.workers import ActiveWorkers
 
 SIZE = int(os.environ["NODE_SIZE"])

@@ -79,7 +79,7 @@ def stop_job(job, step):
 
 
 if "SWAPS" in os.environ:  # however small the model is, survivors wait so long for a replacement, and for its replay
-    swap = import_module("elaswave.engines.sharded.swap")
+    swap = import_module("elaswave.engines.sharded.recovery.standby_swap")
     swap.SHARD_BYTES_MIN = 0
     swap.ARRIVAL_S = float(os.environ["SWAPS"])
     swap.REPLAY_S = float(os.environ.get("REPLAY_S", swap.ARRIVAL_S))

@@ -26,7 +26,9 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
-from elaswave.engines.sharded import neighbours, restoring, snapshots
+from elaswave.engines.sharded.optimizers import recheck
+from elaswave.engines.sharded.recovery import restoring
+from elaswave.engines.sharded.snapshots import store
 from elaswave.script.loop.membership.workers import ActiveWorkers
 
 if os.environ.get("GLOO_FOR_NCCL"):
@@ -195,21 +197,21 @@ def meet_mishaps():
         return values
 
     ActiveWorkers.exchange = exchange_with_mishaps
-    before(neighbours.Neighbours, "join_step", "gradients")
-    before(snapshots.Snapshots, "_commit", "copied")
+    before(recheck.Neighbours, "join_step", "gradients")
+    before(store.Snapshots, "_commit", "copied")
     before(restoring.Restorer, "_fetch", "recovery")
 
 
 def spoil_buffers():
     """A buffer that is taken loses its content at once, and its worker may die then."""
-    empty = snapshots.Snapshots.empty
+    empty = store.Snapshots.empty
 
     def spoiled(*arguments):
         shard = empty(*arguments).fill_(255)
         reach("overwriting")
         return shard
 
-    snapshots.Snapshots.empty = spoiled
+    store.Snapshots.empty = spoiled
 
 
 meet_mishaps()

@@ -13,8 +13,8 @@ import signal
 from pathlib import Path
 
 from elaswave.core.views import WorkerViews
-from elaswave.engines.sharded import transit
-from elaswave.engines.sharded.ahead import RunAhead
+from elaswave.engines.sharded.snapshots import async_copy
+from elaswave.engines.sharded.snapshots.overlap import RunAhead
 from elaswave.script.loop.membership.admission import Admission
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.inspection import Inspector
@@ -98,8 +98,8 @@ if "BY_CLOCK" not in os.environ:
     hold_back(Inspector, "is_due", answer=False)
     hold_back(Admission, "are_all_ready", answer=False)
     hold_back(WorkerViews, "at_boundary", answer=None)
-transit.CHUNK_BYTES_MIN = int(os.environ.get("CHUNK_BYTES", "256"))
+async_copy.CHUNK_BYTES_MIN = int(os.environ.get("CHUNK_BYTES", "256"))
 around(RunAhead, "__init__", behind=lambda _, engine: engines.append(engine))
 around(RunAhead, "before_step", before=note_pending)
-around(transit.Transit, "queue", behind=lambda *_: reach("chunk"))
+around(async_copy.Transit, "queue", behind=lambda *_: reach("chunk"))
 around(ActiveWorkers, "exchange", before_exchange, lambda _, activity, *__: reach(f"behind-{place_of(activity)}"))

@@ -15,11 +15,11 @@ from elaswave.config import Numerics
 from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.sharded.frozen import replace_frozen_marks
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
-from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
-from elaswave.engines.sharded.shard_versions import ShardVersion
+from elaswave.engines.sharded.snapshots.frozen_weights import replace_frozen_marks
+from elaswave.engines.sharded.snapshots.resharding import divided_anew, layout, unit_sizes
+from elaswave.engines.sharded.snapshots.snapshot import ShardVersion
 from elaswave.errors import ConfigError
 from elaswave.script.loop.checkpoints import saver
 from elaswave.script.loop.checkpoints.state import script_state_of
@@ -28,7 +28,7 @@ from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import Manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
-from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
+from elaswave.state.placeholders import ShardedLeaf, marked_leaves, replace_marks
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.schema import MASTER
 

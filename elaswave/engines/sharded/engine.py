@@ -25,40 +25,40 @@ from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import startup
-from elaswave.engines.sharded.ahead import RunAhead
 from elaswave.engines.sharded.assignment import RoundAssignment
-from elaswave.engines.sharded.block_buffers import BlockBuffers
 from elaswave.engines.sharded.checkpoints import ShardSaver
-from elaswave.engines.sharded.collectives import Collectives
-from elaswave.engines.sharded.commit import Commit
-from elaswave.engines.sharded.committed import CommittedShards
-from elaswave.engines.sharded.endings import Endings
-from elaswave.engines.sharded.first_round import FirstRound
+from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.fsdp.units import units_of
-from elaswave.engines.sharded.gradients import ShardedGradients
+from elaswave.engines.sharded.gradients.accumulation import ShardedGradients
+from elaswave.engines.sharded.gradients.loss_weighting import MixedGradients
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block
-from elaswave.engines.sharded.headroom import Fit, Headroom
-from elaswave.engines.sharded.installing import Installer
-from elaswave.engines.sharded.interruption import Interruption
-from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.loading import preserving_states
-from elaswave.engines.sharded.mapped_loading import read_shards_only
-from elaswave.engines.sharded.mixed_gradients import MixedGradients
+from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
+from elaswave.engines.sharded.memory.mapped_loading import read_shards_only
+from elaswave.engines.sharded.memory.resharding_check import Fit, Headroom
 from elaswave.engines.sharded.models import ShardedModels
-from elaswave.engines.sharded.neighbours import Neighbours
+from elaswave.engines.sharded.optimizers.recheck import Neighbours
+from elaswave.engines.sharded.optimizers.unsharded_steps import UnshardedSteps
 from elaswave.engines.sharded.placement import Placement
-from elaswave.engines.sharded.recovery import Recovery
-from elaswave.engines.sharded.restoring import Restorer
+from elaswave.engines.sharded.recovery.decisions import Recovery
+from elaswave.engines.sharded.recovery.incomplete_groups import Vacancy
+from elaswave.engines.sharded.recovery.interruption import Interruption
+from elaswave.engines.sharded.recovery.restoring import Restorer
+from elaswave.engines.sharded.recovery.shard_loading import preserving_states
+from elaswave.engines.sharded.recovery.shutdown import Endings
+from elaswave.engines.sharded.recovery.single_worker_recheck import ServedCheck
+from elaswave.engines.sharded.recovery.standby_check import FirstRound
+from elaswave.engines.sharded.recovery.standby_swap import Swap
+from elaswave.engines.sharded.recovery.state_loader import Installer
+from elaswave.engines.sharded.registered_objects import ShardedKept
 from elaswave.engines.sharded.script_tensors import ScriptTensors
-from elaswave.engines.sharded.served_check import ServedCheck
-from elaswave.engines.sharded.split_state import split_state
-from elaswave.engines.sharded.swap import Swap
-from elaswave.engines.sharded.unsharded_steps import UnshardedSteps
+from elaswave.engines.sharded.snapshots.commit import Commit
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
+from elaswave.engines.sharded.snapshots.overlap import RunAhead
+from elaswave.engines.sharded.snapshots.split_state import split_state
 from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
 from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
-from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.run.run_folder import fix_places
 from elaswave.script.loop.checkpoints.state import adopt_position
@@ -68,7 +68,7 @@ from elaswave.script.loop.steps.reduction import SideReport
 from elaswave.script.loop.steps.step import Step
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.sharded_leaves import replace_marks
+from elaswave.state.placeholders import replace_marks
 
 Result = TypeVar("Result")
 

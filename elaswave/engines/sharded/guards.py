@@ -18,7 +18,7 @@ from elaswave.errors import LaunchError, NotElastic, with_remedy
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
-    from elaswave.engines.sharded.kept import ShardedKept
+    from elaswave.engines.sharded.registered_objects import ShardedKept
 
 Aliases = list[tuple[torch.Tensor, int | None]]
 ACTIVITY_MAX = 300  # characters of a peer's text in an error

@@ -23,7 +23,7 @@ from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory, point_to
 from elaswave.engines.sharded.fsdp.in_place import free_parameter
 from elaswave.engines.sharded.fsdp.meshes import mesh_info_of
 from elaswave.engines.sharded.fsdp.units import buckets_by_model, trained_parts
-from elaswave.engines.sharded.mapped_loading import source_regions
+from elaswave.engines.sharded.memory.mapped_loading import source_regions
 from elaswave.state.mapped_tensors import regions_of
 from elaswave.state.numerics.collectives import CollectiveGroup
 

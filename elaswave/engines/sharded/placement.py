@@ -9,9 +9,9 @@ import torch.distributed as dist
 
 from elaswave.base.grouping import grouped
 from elaswave.communicator.group import GroupSpec
-from elaswave.engines.sharded.copy_routes import copy_routes
+from elaswave.engines.sharded.component import SnapshotPart
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
-from elaswave.engines.sharded.parts import SnapshotPart
+from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
 from elaswave.errors import Differs
 
 

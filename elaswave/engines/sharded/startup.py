@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_patches
+from elaswave.engines.sharded.collectives.process_group import JobGroup
 from elaswave.engines.sharded.fsdp.default_group import launched, make_group
-from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.errors import PeerLost
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.run_folder import has_begun, has_fixed_places

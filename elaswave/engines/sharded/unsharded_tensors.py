@@ -19,7 +19,7 @@ from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator.reports import Summary
 from elaswave.engines.sharded.fsdp.dtensors import local_of
 from elaswave.engines.sharded.fsdp.unit_collectives import AllGather
-from elaswave.engines.sharded.kept import ShardedKept
+from elaswave.engines.sharded.registered_objects import ShardedKept
 from elaswave.errors import NotElastic
 from elaswave.script.assigned import assigned
 from elaswave.script.kept import is_sharded

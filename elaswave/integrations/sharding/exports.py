@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.gathered import is_gathered
-from elaswave.engines.sharded.kept import ShardedKept
+from elaswave.engines.sharded.gathered_parameters import is_gathered
+from elaswave.engines.sharded.registered_objects import ShardedKept
 from elaswave.errors import LaunchError
 from elaswave.integrations.sharding.states import write_on_main
 from elaswave.job import Job, loop_of

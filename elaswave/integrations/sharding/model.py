@@ -20,7 +20,7 @@ from elaswave.base.log import log
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, part_of
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.master_weights import add_masters, master_of, optimized
-from elaswave.engines.sharded.optimizers import use_shards
+from elaswave.engines.sharded.optimizers.local_steps import use_shards
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding import parallelism, tensor_parallel

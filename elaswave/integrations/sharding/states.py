@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from elaswave.engines.sharded.gathered import is_gathered
+from elaswave.engines.sharded.gathered_parameters import is_gathered
 from elaswave.engines.sharded.master_weights import master_of
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface.launched import role

@@ -10,7 +10,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from elaswave.communicator import tree
 from elaswave.communicator.group import Group
-from elaswave.engines.sharded.gathered import is_gathered
+from elaswave.engines.sharded.gathered_parameters import is_gathered
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

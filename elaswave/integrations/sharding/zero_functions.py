@@ -101,7 +101,7 @@ def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) 
 
     Raises NotElastic for sharded parameters outside of the training, and within it for a modifier other than rank 0.
     """
-    from elaswave.engines.sharded.gathered import NAME, gathered
+    from elaswave.engines.sharded.gathered_parameters import NAME, gathered
 
     job = role.job
     engine: Any = loop_of(job).engine if job is not None and job._has_begun else None

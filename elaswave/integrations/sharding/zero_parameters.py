@@ -24,7 +24,7 @@ from elaswave.base.patches import Patch
 from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
-from elaswave.engines.sharded.gathered import as_shards, is_gathered
+from elaswave.engines.sharded.gathered_parameters import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
 from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.added_attributes import add_attribute, refuse_call

@@ -79,7 +79,7 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
 
 def _is_gathered_by_script(model: nn.Module) -> bool:
     """Return whether the script has gathered all of a model's sharded parameters, as by `GatheredParameters`."""
-    from elaswave.engines.sharded.gathered import is_gathered
+    from elaswave.engines.sharded.gathered_parameters import is_gathered
 
     return any(map(is_gathered, model.parameters())) and not any(map(is_sharded, model.parameters()))
 

@@ -26,7 +26,7 @@ from transformers.trainer import SCHEDULER_NAME
 from transformers.trainer_utils import rotate_checkpoints
 from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_NAME
 
-from elaswave.engines.sharded import state_files
+from elaswave.engines.sharded import framework_checkpoints
 from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.integrations.sharding.exports import has_adapters, prepare_exports, write_whole_model
@@ -55,7 +55,7 @@ class ShardedFiles:
     Attributes:
         is_writing: whether this is the main worker, and is within `write`.
         is_for_checkpoint: whether this is within `for_checkpoint`.
-        check_frozen: checks that the frozen weights are those of the loaded checkpoint; see `state_files.load_shards`.
+        check_frozen: checks that the frozen weights are those of the loaded checkpoint; see `load_shards`.
     """
 
     def __init__(self, trainer: Any, job: Job, sharding: Sharding) -> None:
@@ -85,13 +85,15 @@ class ShardedFiles:
     def load_shards(self, folder: Path) -> None:
         trainer = self._trainer
         optimizers = [trainer.optimizer.optimizer]
-        self.check_frozen = state_files.load_shards(self.engine, folder, trainer.model, optimizers, self._other_models)
+        self.check_frozen = framework_checkpoints.load_shards(
+            self.engine, folder, trainer.model, optimizers, self._other_models
+        )
 
     # -- saving ----------------------------------------------------------------------------------------------------
 
     def for_checkpoint(self) -> AbstractContextManager[None]:
         """Let `save_model` write the model of a checkpoint in this context, before `save_checkpoint` adds the rest."""
-        state_files.finish_saves(self.engine)
+        framework_checkpoints.finish_saves(self.engine)
         return assigned(self, is_for_checkpoint=True)
 
     @property
@@ -143,7 +145,8 @@ class ShardedFiles:
             if not has_weights:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
-        state_files.finish_saves(self.engine)  # an earlier save that ends later would delete or count this checkpoint
+        # An earlier save that ends later would delete or count this checkpoint.
+        framework_checkpoints.finish_saves(self.engine)
         self._write_on_main(write_checkpoint, has_weights=has_weights and not has_model)
 
     def write_scheduler(self, folder: str) -> None:
@@ -170,7 +173,7 @@ class ShardedFiles:
             rotate_checkpoints(str(folder.parent), limit, best, use_mtime=True)
 
         is_awaited = is_at_stop or trainer.control.should_training_stop or _is_used_at_once(trainer)
-        state_files.save_shards(
+        framework_checkpoints.save_shards(
             self.engine,
             folder / SHARDS_FOLDER,
             trainer.model,

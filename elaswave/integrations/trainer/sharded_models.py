@@ -17,8 +17,8 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from elaswave.engines.sharded.fsdp.default_group import leave_group
-from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.master_weights import optimized, remove_masters
+from elaswave.engines.sharded.registered_objects import ShardedKept
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.model import (
     input_casts,

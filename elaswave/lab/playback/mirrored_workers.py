@@ -22,8 +22,8 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.communicator.spans import Spans, equal_spans
 from elaswave.core import collective_backend, joining
-from elaswave.engines.sharded import memory_check
-from elaswave.engines.sharded.host_shards import Handle, ShardMemory
+from elaswave.engines.sharded.memory import startup_check
+from elaswave.engines.sharded.snapshots.host_buffers import Handle, ShardMemory
 from elaswave.errors import BenchError
 from elaswave.lab.playback.kernels import DEVICE, LARGE_BYTES, KernelRecorder, bytes_of
 from elaswave.lab.playback.python_calls import uncounted
@@ -268,4 +268,4 @@ def _let_snapshots_take_no_memory() -> None:
     replace(ShardMemory, "handle_of", lambda *_: Handle(0, 0, ""))
     replace(Handle, "map", lambda _, size: torch.empty(size, dtype=torch.uint8))
     for check in ("check_hosts", "check_devices"):
-        replace(memory_check, check, lambda _: None)
+        replace(startup_check, check, lambda _: None)

@@ -14,7 +14,7 @@ from elaswave.state import states
 from elaswave.state.checkpoint import folders, remote, storage, uploads
 from elaswave.state.checkpoint.folders import KEPT_FILE, Outcome
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, read_manifest
-from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
+from elaswave.state.placeholders import ShardedLeaf, marked_leaves, replace_marks
 
 if TYPE_CHECKING:
     from elaswave.state.checkpoint.tensors import PieceTable

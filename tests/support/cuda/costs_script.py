@@ -20,9 +20,9 @@ import elaswave as ew
 from elaswave.base import device_copies
 from elaswave.communicator import device_group
 from elaswave.communicator.torch_group import TorchGroup
-from elaswave.engines.sharded.host_shards import NAME
-from elaswave.engines.sharded.sums import _exchange_rows
-from elaswave.state.numerics.attention_price import CallCounter
+from elaswave.engines.sharded.gradients.sharded_sums import _exchange_rows
+from elaswave.engines.sharded.snapshots.host_buffers import NAME
+from elaswave.state.numerics.attention_overhead import CallCounter
 
 
 def log_spanned_pieces(targets, sources):

@@ -18,7 +18,7 @@ from elaswave.cli.trial_table import (
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.launch.worker.trial import Measurement
 from elaswave.launch.worker.trial_observers import Observation, Subject
-from elaswave.state.numerics.attention_price import Price, describe_price
+from elaswave.state.numerics.attention_overhead import Price, describe_price
 
 
 def series(*values):

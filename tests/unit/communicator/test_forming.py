@@ -8,9 +8,9 @@ from unittest.mock import MagicMock
 from elaswave.base.device import CPU
 from elaswave.config import Collectives
 from elaswave.core import collective_backend
-from elaswave.engines.sharded.committed import CommittedShards
-from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
+from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
 from elaswave.run.events import Recorder
 
 

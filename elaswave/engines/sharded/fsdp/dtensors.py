@@ -14,7 +14,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from elaswave.engines.sharded.grid import AXES_BY_NAME, Degrees, Grid
 from elaswave.errors import NotElastic
-from elaswave.state.sharded_leaves import WHOLE, ShardedLeaf
+from elaswave.state.placeholders import WHOLE, ShardedLeaf
 
 
 def rows_of(length: int, parts: int, index: int) -> range:

@@ -27,7 +27,7 @@ from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard
 from elaswave.engines.sharded.fsdp.unit_collectives import accumulates_apart
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Degrees
-from elaswave.state.sharded_leaves import ShardedLeaf
+from elaswave.state.placeholders import ShardedLeaf
 
 
 def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:

@@ -13,7 +13,7 @@ from elaswave.script.loop.gradients.saved_scales import take_attention
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.state.numerics import attention, overrides
-from elaswave.state.numerics.attention_price import CallCounter, describe_price
+from elaswave.state.numerics.attention_overhead import CallCounter, describe_price
 from elaswave.state.numerics.exemptions import exemptions
 from elaswave.state.numerics.threads import is_strictness_ours
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from elaswave.engines.sharded.gradients.sharded_sums import axes_with_direct_sends
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
-from elaswave.engines.sharded.sums import axes_with_direct_sends
 
 
 def test_a_dimension_of_a_mesh_tells_what_it_stands_for():

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.cli.main import main
 from elaswave.engines.sharded.fsdp.unit_collectives import AllGather, ReduceScatter
-from elaswave.engines.sharded.gathered import gathered
+from elaswave.engines.sharded.gathered_parameters import gathered
 from elaswave.errors import ConfigError
 from elaswave.job import loop_of
 

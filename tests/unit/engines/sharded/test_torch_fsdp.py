@@ -16,20 +16,20 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from elaswave.engines.sharded import torch_patches
-from elaswave.engines.sharded.block_buffers import BlockBuffers
+from elaswave.engines.sharded.collectives.process_group import JobGroup
 from elaswave.engines.sharded.fsdp.default_group import leave_group, make_group
 from elaswave.engines.sharded.fsdp.dtensors import gradient_of, rows_of
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of, reshard_units
 from elaswave.engines.sharded.fsdp.meshes import Meshes, find_unkept_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import pack_gradients_unwidened, replace_collectives, skip_gathers
 from elaswave.engines.sharded.fsdp.units import units_of
+from elaswave.engines.sharded.gradients.sharded_sums import Reduce
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.process_group import JobGroup
-from elaswave.engines.sharded.sums import Reduce
+from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
 from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.to_main import gather_to_main
 from elaswave.script.replay.shortcuts import give_zero_gradients, give_zero_moments
-from elaswave.state.sharded_leaves import ShardedLeaf
+from elaswave.state.placeholders import ShardedLeaf
 
 PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
-from elaswave.engines.sharded.copy_routes import copy_routes
-from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.grid import Grid, fit_grid
-from elaswave.engines.sharded.memory import PEER_BYTES
-from elaswave.state.sharded_leaves import ShardedLeaf
+from elaswave.engines.sharded.memory.estimates import PEER_BYTES
+from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
+from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
+from elaswave.state.placeholders import ShardedLeaf
 
 SMALL = JobSize(model_parameters=1e9, deterministic_flops=494e12, python_calls=1e12)
 

@@ -1,0 +1,138 @@
+"""Runs collectives for a script with a sharded model, and hides a worker's failure from that script."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.communicator.group import Group
+from elaswave.communicator.spans import Messages
+from elaswave.engines.sharded.collectives.side_stream import PostedMessages
+from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.guards import check_same_block
+from elaswave.errors import ConfigError, PeerLost
+from elaswave.script.assigned import assigned
+from elaswave.state.numerics.collectives import CollectiveGroup
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+Result = TypeVar("Result")
+
+
+class Collectives(EnginePart):
+    """The communication among the workers of a sharded model, with checks that they all do the same.
+
+    Attributes:
+        wants_only_shapes: collectives only need to return the right shapes; see `for_shapes`.
+        posted: by axes, the last sends and receives that a batch has begun.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine)
+        self.wants_only_shapes = False
+        self.posted = dict[str, PostedMessages]()
+
+    def communicate(self, work: Callable[[], Result]) -> Result | None:
+        """Run `work`, which communicates for the script, and return its result; None if the others can't answer.
+
+        A failure is noted instead of raised, as the script must not see it.
+        """
+        engine = self._engine
+        # Once a step has communicated outside of its batches, a standby can no longer join that step.
+        engine.swap.has_communicated |= not self._loop.status.is_computing
+        if engine.is_live and not engine.served_check.is_on:
+            try:
+                return work()
+            except PeerLost:
+                engine.interruption.note_failure()
+        return None
+
+    def group_along(self, axes: str) -> Group:
+        """Return the group of the workers that differ from this one only along these axes of the `Grid`.
+
+        Outside of batches this also notes that the script has communicated, after which no standby can join its
+        batches.
+        """
+        engine = self._engine
+        engine.swap.has_communicated |= not self._loop.status.is_computing
+        has_all = engine.grid.stride(axes)[0] == engine.grid.size
+        return self._loop.workers.group if has_all else self._member.mesh.group(axes)
+
+    def carried_groups(self) -> list[Group]:
+        """Return the groups of workers for which the collective backend, such as NCCL, needs a communicator."""
+        return [*map(self.group_along, self._engine.grid.carried_axes)]
+
+    def carry(self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str) -> bool:
+        """Run a collective for the script along some axes of the `Grid`; return whether its result is valid.
+
+        All workers call this, each for its own group.
+
+        In a loop over batches it is only queued in the present stream; the vote behind that loop tells if it worked.
+        """
+        self.check_not_ended("its forward")
+        self.communicate(lambda: self.carry_now(device, work, axes, is_queued=bool(self._engine.rounds.all_batches)))
+        return self._engine.is_live
+
+    def carry_now(
+        self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str, *, is_queued: bool = False
+    ) -> None:
+        """Run a collective, `work`, among the workers along some axes of the `Grid`. Unlike `carry`, raise PeerLost.
+
+        The engine uses this for its own purposes. With `is_queued`, the collective is only queued in the device's
+        present stream.
+        """
+        transport = self._member.collective_backend.order if is_queued else self._member.collective_backend.carry
+        group = self.group_along(axes)
+        transport(self._loop.workers.group, self.carried_groups(), device, lambda via: work(via(group)))
+
+    def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
+        """Queue point-to-point sends and receives between devices; raises PeerLost.
+
+        What is received is valid only once all workers have passed `confirm_results`.
+        """
+        group = self._loop.workers.group
+        if device == CPU:
+            group.shift(sends, receives)
+            return
+        self._member.collective_backend.order(
+            group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives)
+        )
+
+    def launch_posted(self) -> None:
+        """Launch the sends and receives that the batch has posted.
+
+        Call this before waiting for other workers, which may be waiting for these messages.
+        """
+        while self.posted:
+            self.posted.popitem()[1].launch()
+
+    def for_shapes(self, work: Callable[..., Result]) -> Callable[..., Result]:
+        """Wrap a function so that it may communicate before the first loop.
+
+        Its collectives then return the right shapes, but no valid values.
+        """
+
+        def run(*arguments: Any, **options: Any) -> Result:
+            with assigned(self, wants_only_shapes=True):
+                return work(*arguments, **options)
+
+        return run
+
+    def check_all_do(self, activity: str) -> None:
+        """Check that all workers have come to the same collective `activity`; skipped in loops over batches."""
+        if not self._engine.rounds.all_batches:
+            self.communicate(lambda: self._loop.workers.gather(activity, None))
+
+    def check_lockstep(self, activity: str) -> None:
+        """Check, in a loop over batches, that the workers' next collective is for the same block."""
+        self.launch_posted()
+        if self._engine.rounds.all_batches:
+            self.communicate(lambda: check_same_block(self._member, self._loop.workers.group, activity))
+
+    def check_not_ended(self, what: str) -> None:
+        """Raise ConfigError if the job has ended, as `what` the script does with its model needs the other workers."""
+        if self._member.has_finished and self._engine.grid.size > 1:
+            why = "needs the other workers, but the job has ended: do it within `with ew.join() as job:`"
+            raise ConfigError("a sharded model", what, why)

@@ -1,0 +1,185 @@
+"""The gradient sums of a sharded model, and the digests by which its batches are compared."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
+
+from torch import nn
+
+from elaswave.base.device_copies import PendingRead
+from elaswave.communicator.group import Group
+from elaswave.config import Numerics
+from elaswave.engines.sharded.gradients.sharded_sums import MixedSums, ShardedSums, axes_with_direct_sends
+from elaswave.errors import PeerLost
+from elaswave.script.kept import is_sharded
+from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX
+from elaswave.script.loop.gradients.sums import Gradients
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.sums import Sums
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+INJECTED = (
+    ". Or a loss injects its own gradient, which context and expert parallelism can't weigh: add it to the loss that "
+    "backward() begins with"
+)
+
+
+class ShardedGradients(Gradients):
+    """The gradient sums of a job that has both plain and sharded parameters."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine.kept, engine.member.config.training.numerics)
+        self._engine = engine
+        self._compared = list[Digests]()  # digests of the sums after each of the determinism check's two computations
+        self.sharded_sums: ShardedSums | None = None
+        self._num_elements = 0  # elements of all trained parameters
+        self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # the cache of `_axes_with_direct_sends`
+        # These two callbacks tell the backend which pairs of workers it must connect.
+        engine.member.collective_backend.is_all_to_all = self._is_all_to_all
+        engine.member.collective_backend.partners_in = lambda group: engine.shards.remote_partners(group.members)
+
+    def _axes_with_direct_sends(self) -> list[str]:
+        """Return `axes_with_direct_sends` for the present members, cached until they change."""
+        engine = self._engine
+        members = engine.loop.workers.ids
+        if members not in self._with_direct_sends:
+            nodes = engine.shards.snapshots.nodes()
+            self._with_direct_sends = {members: axes_with_direct_sends(engine.grid, nodes, engine.kept.rank)}
+        return self._with_direct_sends[members]
+
+    def _is_all_to_all(self, group: Group) -> bool:
+        """Return whether each worker of a group sends to every other one.
+
+        That holds within a model-parallel group, and where gradients are sent straight to the owners of their shards,
+        who convert them to fixed point; see `sums`.
+        """
+        engine = self._engine
+        if not engine.kept.units:  # it has given way to another engine, as the script only imports `fully_shard`
+            return False
+        grid = engine.grid
+        wanted = *grid.inner_axes, *(self._axes_with_direct_sends() if engine.member.is_exact else ())
+        return any(
+            grid.stride(axes)[0] > 1 and group.members == engine.collectives.group_along(axes).members
+            for axes in wanted
+        )
+
+    def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+        """Return new gradient sums for the unsharded `parameters`, which come first, and the sharded ones.
+
+        `exponents`: those of the parameters' fixed-point scales.
+        """
+        parts = {id(part.sharded_param): part for _, unit in self._engine.kept.units for part in unit.fsdp_params}
+        size = sum(not is_sharded(parameter) for parameter in parameters)
+        self.close()
+        self._num_elements = sum(parameter.numel() for parameter in parameters)
+        sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
+        engine = self._engine
+        self.sharded_sums = ShardedSums(
+            self.numerics,
+            sharded_parts,
+            exponents[size:],
+            engine.collectives.carry,
+            lambda: engine.grid,
+            engine.batch_weight,
+            lambda: engine.loop.rechecks.wants_audit,
+            self._axes_with_direct_sends,
+        )
+        return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
+
+    def open(self) -> Sums:
+        """Return the gradient sums, after telling the sharded ones whether to retain each batch's gradients."""
+        sums = super().open()
+        assert self.sharded_sums is not None
+        self.sharded_sums.retains = self.numerics is not Numerics.FAST and self.are_retained
+        return sums
+
+    @property
+    def are_retained(self) -> bool:
+        """Whether the sums keep the batches' gradients, so that they can add them again with other scales.
+
+        They do only while a framework's script has all ranks, and within a limit, as these gradients are unsharded.
+        """
+        loop = self._engine.loop
+        if not loop.ranks.sharded.are_complete:
+            return False
+        num_rounds = loop.request.batches_per_step * loop.assignment.partners // len(loop.workers.ids)
+        return self.numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
+
+    def sum_again(self) -> bool:
+        """Sum the retained gradients again, after their fixed-point scales did not fit. Raises PeerLost.
+
+        Return false if none are retained, so that the batches must be computed again.
+        """
+        engine = self._engine
+        if not self.are_retained:
+            return False
+        cast(MixedSums, self._sums).sum_again(len(engine.loop.assignment.all_batches))
+        if engine.has_lost_member:
+            raise PeerLost(engine.member.newest_epoch())
+        return True
+
+    def close(self) -> None:
+        """Remove the hooks of the sums.
+
+        The garbage collector doesn't see through them, so they would keep the model for good.
+        """
+        if self.sharded_sums is not None:
+            self.sharded_sums.close()
+
+    def restart(self, *, is_checked: bool) -> None:
+        """Forget a determinism check that a failure has interrupted.
+
+        `is_checked`: no further check is needed; it must be the same on all workers.
+        """
+        self.is_determinism_checked = is_checked
+        self._compared = []
+        self._first_digests = None
+        self._second_digests = None
+
+    def remember_first_computation(self) -> None:
+        """Digest the sums of the determinism check's first computation of a batch, and clear them for the second."""
+        super().remember_first_computation()
+        assert self.sharded_sums is not None
+        self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
+        self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
+
+    def compare_computations(self, *, defers: bool = False) -> None:
+        """Digest the sums of the determinism check's second computation of a batch, to compare them with the first.
+
+        If it `defers`, or on a device, a later `refuse_if_nondeterministic` compares them.
+        """
+        assert self.sharded_sums is not None
+        if len(self._compared) == 1:
+            self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
+        super().compare_computations(defers=defers)
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [*super().pending_reads(), *(read for digests in self._compared for read in digests.pending_reads())]
+
+    @property
+    def has_failed_determinism_check(self) -> bool:
+        results = [digests.results() for digests in self._compared]
+        return super().has_failed_determinism_check or (len(results) == 2 and results[0] != results[1])
+
+    def forget_determinism_check(self) -> None:
+        super().forget_determinism_check()
+        self._compared = []
+
+    @property
+    def _changes(self) -> str:
+        """The part of an error message that says what may make two computations of a batch differ."""
+        return super()._changes + INJECTED * self._engine.grid.mixes_gradients
+
+    def refuse_if_nondeterministic(self) -> None:
+        """Raise NotElastic if the determinism check's two computations of a batch gave a parameter other gradients."""
+        super().refuse_if_nondeterministic()
+        if len(self._compared) < 2:
+            return
+        assert self.sharded_sums is not None
+        first, second = (digests.results() for digests in self._compared)
+        self._compared = []
+        for number, parameter in enumerate(self.sharded_sums.parameters):
+            if first.get(number) != second.get(number):
+                raise self._refuse(parameter)

@@ -1,0 +1,171 @@
+"""Weighs batches under context or expert parallelism, which mixes the gradients of a model-parallel group.
+
+A worker's gradients come from the losses of its whole group, and can't be weighed apart afterwards. So each backward
+pass begins with its loss's share of the group's mean weight, and the sums get that mean. With equal weights, the pass
+is the script's own.
+
+That needs gradients in proportion to the loss. So the determinism check of a batch begins its first pass
+with twice the share, and halves the weight: the bits are the same, unless some function injects a gradient of its own.
+An adapter that knows such a function passes the factor on to it.
+
+Any other function that injects a gradient is refused in step 1, by the batch that is computed twice there. With `fast`
+numerics on GPUs, or with kernels that don't repeat their bits, that check is impossible. The job warns of that once the
+batches of the main worker's group have different weights. Automodel's auxiliary loss gets its weight in any case.
+"""
+
+import statistics
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import torch
+
+from elaswave.base.patches import Patch
+from elaswave.core.collective_backend import gather_json
+from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.fsdp.default_group import in_backward
+from elaswave.engines.sharded.fsdp.in_place import end_passes
+from elaswave.engines.sharded.gradients.sharded_sums import WEIGHED_TOO_LATE
+from elaswave.errors import ConfigError, NotElastic
+from elaswave.script.kept import is_sharded
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+WEIGHTED_BACKWARD = Patch(
+    name="weighted-backward",
+    replaces=("torch.autograd:backward",),
+    reason=(
+        "With context or expert parallelism, a backward pass mixes the gradients of several batches, so it begins "
+        "with its batch's weight. After a failure its errors are dropped, as it may recompute other shapes."
+    ),
+    tested="torch for fully_shard",
+    switch="Only with a mesh dimension named `cp`, `sp` or `ep`; run the script unedited instead.",
+)
+UNCHECKED = (
+    "the batches of a model-parallel group have different weights, and without bitwise reproducible kernels it can't "
+    "be checked that all losses get them. One that injects its own gradient, as Megatron's auxiliary losses do, is "
+    "weighted wrongly: add it to the loss that backward() begins with"
+)
+
+
+class Weights(NamedTuple):
+    """The present batch's weight as the script has given it, the group's mean weight, and the factor for its losses."""
+
+    given: float
+    mean: float
+    factor: float
+
+
+class MixedGradients(EnginePart):
+    """Wraps `torch.autograd.backward`, so that each loss is scaled by its share of the group's mean weight.
+
+    The engine's hooks, such as `after_batch`, call the methods of the same name.
+
+    Attributes:
+        tell_factor: a callback that gets the factor of a batch's losses, before each backward pass.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine)
+        self._torch_backward: Callable[..., None] | None = None
+        self._weights: Weights | None = None
+        self.tell_factor: Callable[[float], None] = lambda _: None
+
+    def before_loop(self) -> None:
+        """Wrap `torch.autograd.backward` if the job has context or expert parallelism.
+
+        Raises NotElastic if such a job trains a parameter that isn't sharded.
+        """
+        engine = self._engine
+        if not engine.script_grid.exchanges_tokens:
+            return
+        for parameter in engine.kept.parameters():
+            if parameter.requires_grad and not is_sharded(parameter):
+                reason = "is trained, but not sharded, which context and expert parallelism need"
+                name = engine.kept.names_by_id().get(id(parameter), "a parameter")
+                raise NotElastic("fully_shard", name, reason, "wrap the root last")
+        if self._torch_backward is None:
+            WEIGHTED_BACKWARD.check()
+            self._torch_backward = torch.autograd.backward
+            torch.autograd.backward = cast(Any, partial(self._backward, self._torch_backward))
+
+    def close(self) -> None:
+        if self._torch_backward is not None:
+            torch.autograd.backward = cast(Any, self._torch_backward)
+            self._torch_backward = None
+
+    def before_batches(self) -> None:
+        self._weights = None
+
+    def batch_weight(self) -> float:
+        """Return the weight with which the batch's gradients are summed: the mean of its model-parallel group.
+
+        Raises NotElastic if the backward pass has bypassed `torch.autograd.backward`.
+        """
+        if self._weights is None and self._engine.is_live:
+            reason = "has begun by another function, which can't weigh it"
+            raise NotElastic("context or expert parallelism", "a backward pass", reason, "call loss.backward()")
+        return self._weights.mean if self._weights else 1.0
+
+    def after_batch(self) -> None:
+        """Forget the batch's weights; raise ConfigError if the script has called `step.weigh` after backward."""
+        weights = self._weights
+        self._weights = None
+        if weights is not None and (step := self._loop.present_step) is not None and step._weight != weights.given:
+            raise ConfigError("step.weigh", step._weight, WEIGHED_TOO_LATE)
+
+    def _backward(
+        self, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *arguments: Any, **options: Any
+    ) -> None:
+        """Run torch's `backward` with the batch's losses times their factor; after a failure, drop its errors."""
+        engine = self._engine
+        if self._loop.status.open_batch is None or self._loop.replay.is_on or in_backward():
+            backward(tensors, grad_tensors, *arguments, **options)
+            return
+        factor = self._factor(may_double=grad_tensors is None) if engine.grid.mixes_gradients else 1.0
+        self.tell_factor(factor)
+        if factor != 1.0:
+            if grad_tensors is not None and factor:
+                reason = "may have the batch's weight in it already, or not"
+                remedy = "give backward() a loss, or weigh all alike"
+                raise NotElastic(
+                    "context or expert parallelism", "the gradient that backward() is given", reason, remedy
+                )
+            with torch.enable_grad():
+                tensors = tensors * factor if torch.is_tensor(tensors) else [loss * factor for loss in tensors]
+        try:
+            backward(tensors, grad_tensors, *arguments, **options)
+        except Exception:
+            # A worker's failure may have caused the error. This finds such a failure, and `is_live` becomes false.
+            engine.collectives.communicate(lambda: engine.member.collective_backend.confirm(self._loop.workers.group))
+            if engine.is_live:
+                raise
+            end_passes(engine.kept.units)
+
+    @property
+    def _are_batches_reproducible(self) -> bool:
+        """Whether batches are bitwise reproducible, which the check for losses that inject gradients needs."""
+        return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
+
+    def _factor(self, *, may_double: bool) -> float:
+        """Return the factor for the present batch's losses: its weight, relative to the mean of its group.
+
+        In the first backward pass of a batch, this takes one exchange between the hosts of the group. `may_double`: the
+        determinism check may double the factor and halve the sums' weight, to find losses that inject their own
+        gradient.
+        """
+        engine = self._engine
+        step = self._loop.present_step
+        if self._weights is None and step is not None:
+            own_weight = None if engine.rounds.is_padding else step._weight
+            engine.collectives.launch_posted()
+            if group_weights := engine.collectives.communicate(
+                lambda: gather_json(engine.collectives.group_along("partners"), own_weight)
+            ):
+                mean = statistics.mean(weight for weight in group_weights if weight is not None)
+                scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
+                if len({*group_weights}) > 1 and not self._are_batches_reproducible:
+                    self._loop.hints.tell("injected", UNCHECKED)
+                self._weights = Weights(step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0)
+        return self._weights.factor if self._weights else 1.0

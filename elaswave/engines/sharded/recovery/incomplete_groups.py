@@ -1,0 +1,164 @@
+"""The wait for a replacement after a worker of a model-parallel group has failed.
+
+All other workers keep their processes and snapshots, and wait between two steps. Nothing is resharded meanwhile, so
+the replacement fetches only its own shard. If none comes, the rest of that group leaves; or the job saves and ends,
+if it can't do without them.
+
+The wait ends after `elasticity.wait_for_workers_s` plus `elasticity.start_timeout_s`. A job that is told to stop
+meanwhile writes a checkpoint of ElasWave, in place of the script's or the framework's own. Snapshots lie in other
+groups; if there are too few of those, the group's own workers hold the rest.
+
+No replacement can join if the worker fails outside of a loop's steps, or in the last step of data that end the loop.
+The rest of that group then restarts, and the whole groups go on. Without any, the job saves, and all workers restart
+from there.
+"""
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, NoReturn
+
+from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
+from elaswave.core.ending import note_departure
+from elaswave.core.joining import patience_for_others_s
+from elaswave.core.views import first_interrupting
+from elaswave.engines.sharded.checkpoints import ServedParts
+from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.grid import lacking_ranks
+from elaswave.errors import Fenced, PeerLost
+from elaswave.state.zero.snapshot_ring import RestorePlan
+
+LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
+
+
+class Vacancy(EnginePart):
+    """The wait of the survivors while a model-parallel group is incomplete.
+
+    Attributes:
+        plan: while the vacancy is open, the state that all workers go back to, and who has which shard of it.
+        members: ids of the workers that have agreed on that plan.
+    """
+
+    plan: RestorePlan | None = None
+    members: tuple[str, ...] = ()
+    _node_ids = frozenset[str]()  # the job's nodes when all groups were last complete
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a model-parallel group is incomplete. The script's tensors are invalid meanwhile."""
+        return self.plan is not None
+
+    def open(self, plan: RestorePlan) -> None:
+        """Begin the wait for a replacement; `plan` names the state that the present workers go back to."""
+        self.plan = plan
+        self.members = self._loop.workers.ids
+
+    def close(self) -> None:
+        """End the wait for a replacement, if any, and note the present nodes, to tell later if one has failed."""
+        if self.is_open:
+            self._loop.waiting.end()
+        self.plan = None
+        self._node_ids = frozenset(self._engine.shards.snapshots.nodes())
+
+    def served_parts(self) -> ServedParts | None:
+        """Return the checkpoint parts that this worker writes while a model-parallel group is incomplete, else None."""
+        if self.plan is None:
+            return None
+        numbers = [part for part, server in enumerate(self.plan.servers) if server == self._loop.workers.own_id]
+        return ServedParts(numbers, self._member.entered_epoch)
+
+    # -- what is missing ---------------------------------------------------------------------------------------
+
+    @property
+    def lacking(self) -> list[list[int]]:
+        """The missing ranks of each incomplete model-parallel group."""
+        view = self._member.view
+        ranks = view.ranks_by_worker() if view else {}
+        present = [ranks.get(worker_id, 0) for worker_id in self._loop.workers.ids]
+        return lacking_ranks(present, self._engine.script_grid.partners)
+
+    @property
+    def reason(self) -> str:
+        lacking = self.lacking
+        groups = "a model-parallel group lacks" if len(lacking) == 1 else "model-parallel groups lack"
+        return f"{groups} rank {', '.join(str(rank) for ranks in lacking for rank in ranks)}"
+
+    @property
+    def _is_one_completed_soon(self) -> bool:
+        """Whether all missing ranks of some incomplete group have joined the job, or are announced to come."""
+        return any(map(self._member.client.expected_ranks.issuperset, self.lacking))
+
+    def can_shrink(self, plan: RestorePlan) -> bool:
+        """Return whether the complete model-parallel groups together hold all shards."""
+        staying = {*self._engine.placement.able_to_compute(self._loop.workers.ids)}
+        return not any(map(staying.isdisjoint, plan.holders))
+
+    def report(self) -> dict[str, Any]:
+        """Return what the others need from this worker to decide whether to wait for a replacement.
+
+        `waits_until`: the last step after which this worker comes to a place where new workers join.
+        """
+        loop = self._loop
+        engine = self._engine
+        has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
+        if engine.shards.sharded_for and (
+            has_left_steps or engine.interruption.is_stranded or engine.unsharded_tensors.repeats
+        ):
+            last_step = -1  # the script reaches no such place any more
+        else:
+            last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
+        return {
+            "waits_until": last_step,
+            "is_ending": loop.status.is_ending,
+            "has_trained": self._member.has_committed_step,
+            "awaits_new": self._is_one_completed_soon and not self._member.client.is_leaving,
+        }
+
+    @staticmethod
+    def can_wait(plan: RestorePlan, reports: Sequence[Mapping[str, Any]]) -> bool:
+        """Return whether all workers, back at the step of `plan`, still come to a place where a replacement joins."""
+        return all(plan.version <= report["waits_until"] for report in reports)
+
+    # -- the wait, and its ends --------------------------------------------------------------------------------
+
+    def must_wait(self) -> bool:
+        """Return whether the workers must keep waiting for a replacement, between two steps.
+
+        Collective. When the wait is over, this raises what `leave` does, or saves the state and raises LaunchError.
+        """
+        if self.plan is None:
+            return False
+        can_shrink = self.can_shrink(self.plan)
+        has_lost_node = not self._node_ids <= {peer.node_id for peer in self._member.client.newest_view.members}
+        is_coming = self._is_one_completed_soon or (has_lost_node and not can_shrink)  # nobody announces a new node
+        if why_over := self._loop.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
+            self._give_up(f"{self.reason}, and {why_over}", can_shrink=can_shrink)
+        return True
+
+    def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
+        """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
+        self._loop.waiting.end()
+        if not can_shrink:
+            self._engine.save_and_end(why)
+        if self._loop.workers.is_first:
+            worker_log.warning(f"{why}. The job goes on with its whole groups")
+        self.leave()
+
+    def leave(self) -> NoReturn:
+        """Let the workers of incomplete groups leave the job, to make room for new ones.
+
+        These raise Fenced; the other workers raise PeerLost when all of them are gone.
+        """
+        member = self._member
+        workers = self._loop.workers
+        leaving = {*workers.ids} - {*self._engine.placement.able_to_compute(workers.ids)}
+        if workers.own_id in leaving:
+            member.client.depart()
+            note_departure(member, LEAVES)
+            raise Fenced(LEAVES)
+        deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
+        while leaving & {*member.client.newest_view.worker_ids()}:
+            if first_interrupting(member.entered_view, member.newer_views, is_recovered=True):
+                break  # after that failure, they may not know that they are to leave
+            member.client.wait_view(member.newest_epoch(), deadline)
+        raise PeerLost(member.newest_epoch())

@@ -1,0 +1,175 @@
+"""Finds the newest snapshot that the workers have together, and reshards it in host memory for their present number.
+
+NCCL forms again meanwhile. The new shards must add up to the digest that the devices computed after the step. If they
+don't, the corrupted snapshot is named, and another copy takes its place. That check is left out if replicas differ in
+their last digits, as they may with `fast` numerics.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from elaswave.core.checkpoints import writers_of
+from elaswave.core.collective_backend import gather_json
+from elaswave.engines.sharded.component import SnapshotPart
+from elaswave.engines.sharded.fsdp.meshes import grid_of
+from elaswave.engines.sharded.memory.resharding_check import Fit
+from elaswave.engines.sharded.snapshots.flat_shards import packed
+from elaswave.engines.sharded.snapshots.resharding import layout
+from elaswave.engines.sharded.snapshots.snapshot import ShardVersion, newest
+from elaswave.errors import LaunchError, Unrecoverable
+from elaswave.state import states
+from elaswave.state.placeholders import marked_leaves
+from elaswave.state.zero import snapshot_ring
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+LACKS_FIRST_SHARD = (
+    "a worker has failed before its initial shard had a snapshot, so all start the script again; earlier trainings "
+    "resume from their checkpoints, or are repeated"
+)
+NEEDS_FIRST_SHARDS = "no snapshot or checkpoint has the initial shards of the failed workers"
+LOST_WITH_HOLDERS = "a worker has failed together with all that had snapshots of its shard"
+
+
+def _in_files_of_all(reports: Sequence[dict[str, Any]]) -> list[int]:
+    """Return the frozen parameters of which every initial worker has found its shard in a file."""
+    return sorted(set.intersection(*({*report["in_files"]} for report in reports if report["in_files"] is not None)))
+
+
+def have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
+    """Return whether some worker has a snapshot, beyond the initial state that its own script has made."""
+    # The initial state has a negative layout number, or cut.
+    return any(cut >= 0 for report in reports for _, cut in report["agreed"])
+
+
+class Restorer(SnapshotPart):
+    """The part of a recovery that works on snapshots, and leaves the script's objects as they are."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine)
+        self._begins_later_training = engine.loop.workers.has_state
+        self.equal_to_files: list[int] = []  # numbers of the frozen parameters whose initial shards equal their files
+
+    def offer_initial_state(self) -> None:
+        """Let the state that the script has built serve as a snapshot, if this worker begins the training."""
+        if self._snapshots.committed is None and (self._loop.status.is_initial_worker or self._begins_later_training):
+            self.equal_to_files = self._shards.frozen_weights.equal_to_files()
+            self._snapshots.committed = self._initial_snapshot(self.equal_to_files)
+
+    def restore(self, exchange_reports: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
+        """Reshard the newest intact snapshot for the present members, on the host; return their reports. Collective.
+
+        Copies that fail their digests are dropped, and others are tried. Each attempt calls `exchange_reports`.
+        """
+        snapshots = self._snapshots
+        workers = self._loop.workers
+        why_lost = LOST_WITH_HOLDERS
+        while True:
+            reports = exchange_reports()
+            decision = self.choose_state(reports, why_lost)
+            snapshots.adopt((decision.version, decision.layout_epoch))
+            draft, own_shard, digest = self._fetch(decision, reports)
+            draft = self._shards.with_digests(draft, own_shard)
+            if digest in (None, draft.whole_digest):
+                break
+            why_lost = f"the snapshots of step {draft.step} don't have their digest, so a host's memory is faulty"
+            if not any(gather_json(workers.group, snapshots.drop_damaged())):
+                raise Unrecoverable(f"{why_lost}. {self._member.checkpoints.advice()}")
+        if decision.layout_epoch >= 0:  # it is negative for the script's initial state
+            self._engine.headroom.decide(draft)
+        if self._can_copies_wait(decision, reports):
+            draft = replace(draft, routes=(), is_interim=True)
+        workers.bytes_received += snapshots.publish(draft, own_shard)
+        self._loop.move_to(draft.step)
+        return reports
+
+    def choose_state(self, reports: Sequence[dict[str, Any]], why_lost: str) -> snapshot_ring.RestorePlan:
+        """Return the plan to restore the newest complete state; without one, await a worker, restart, or raise."""
+        decision = newest(self._loop.workers.ids, reports)
+        if isinstance(decision, snapshot_ring.LostState):
+            if self._loop.workers.all_begin:
+                self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same shard
+            if self._member.training_index and not have_snapshots(reports):
+                # The model may depend on the results of earlier trainings, which a replay doesn't compute.
+                self._member.restart.go_back(LACKS_FIRST_SHARD, LaunchError(why_lost))
+            raise Unrecoverable(f"{why_lost}. {self._member.checkpoints.advice()}")
+        return decision
+
+    def _fetch(
+        self, decision: snapshot_ring.RestorePlan, reports: Sequence[dict[str, Any]]
+    ) -> tuple[ShardVersion, torch.Tensor, int | None]:
+        """Fetch the chosen state for the present grid. Collective.
+
+        Returns a draft of its snapshot, this worker's shard, and the digest that all shards must add up to, if known.
+        """
+        group = self._loop.workers.group
+        key = decision.version, decision.layout_epoch
+        # A row of "has" describes a snapshot that the worker holds, and begins with its step and layout number (cut).
+        offered = [next((row for row in report["has"] if tuple(row[:2]) == key), None) for report in reports]
+        snapshot = self._snapshots.held().get(key)
+        frozen_digests: Mapping[int, int | None] = {
+            number: shard.whole_digest for number, shard in self._shards.frozen.items()
+        }
+        if snapshot is not None and snapshot.cut < 0:  # the script's initial state
+            frozen_digests = dict.fromkeys(_in_files_of_all(reports))
+            if self.equal_to_files:
+                snapshot = self._initial_snapshot(frozen_digests)
+        common: Any = None
+        if snapshot is not None:
+            common = snapshot.unsharded, frozen_digests, snapshot.weights_digest, snapshot.whole_digest
+        if not all(offered) or decision.version == 0:  # all begin with the values of the first worker
+            common = states.broadcast(group, common, [*map(bool, offered)].index(True))
+        unsharded, frozen_digests, weights_digest, digest = common
+
+        leaves = snapshot.leaves if snapshot and unsharded is snapshot.unsharded else marked_leaves(unsharded)
+        frozen = self._shards.frozen_weights.verify(group, self._engine.grid, frozen_digests)
+        newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
+        draft = self._shards.draft(unsharded, leaves, frozen, max(0, newest_cut + 1))
+        draft = replace(draft, step=decision.version, weights_digest=weights_digest)
+        return draft, self._snapshots.reshard(snapshot, draft, decision, offered), digest
+
+    def _can_copies_wait(self, decision: snapshot_ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> bool:
+        """Return whether copying the resharded snapshot to other workers can wait until the next commit.
+
+        That commit sends new copies in any case. Until then the old copies serve, if they protect as well.
+        """
+        workers = self._loop.workers
+        domains = dict(zip(workers.ids, workers.domains_of(workers.ids), strict=True))
+        are_safe = all(
+            len(holders) > self._shards.copies and len({domains[holder] for holder in holders}) > 1
+            for holders in decision.holders
+        )
+        commit_follows = self._engine.headroom.fit is Fit.STEP and all(report["commits_next"] for report in reports)
+        return are_safe and commit_follows and decision.layout_epoch >= 0 and len({*self._snapshots.nodes()}) > 1
+
+    def _initial_snapshot(self, frozen: Collection[int]) -> ShardVersion:
+        """Return the initial state that this worker's script has built as a snapshot, for the first resharding.
+
+        `frozen`: the numbers of the parameters to leave out, as they are read from their files; see `_in_files_of_all`.
+        """
+        grid = grid_of(self._engine.kept.units, self._engine.script_grid.context)
+        unsharded, tensors, leaves = self._shards.split(frozen, grid)
+        own_part = grid.part_of(dist.get_rank())
+        shards = {own_part: packed(tensors)}
+        if self._member.restart.checkpoint:
+            # The shard of the worker that was left out is missing, and the checkpoint replaces all in any case.
+            sizes = map(layout(leaves, grid).size, range(layout(leaves, grid).num_shards))
+            shards = {part: torch.from_numpy(np.zeros(size, np.uint8)) for part, size in enumerate(sizes)} | shards
+        return ShardVersion(
+            step=self._member.step,
+            # A negative number marks an initial state. It has the size, as agents may have told different world sizes.
+            cut=-grid.size,
+            writers=writers_of(self._member, -grid.size),
+            grid=grid,
+            own_part=own_part,
+            unsharded=unsharded,
+            leaves=leaves,
+            shards=shards,
+            frozen={},
+        )

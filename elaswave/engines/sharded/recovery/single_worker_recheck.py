@@ -1,0 +1,135 @@
+"""Checks a new worker by letting one worker recompute its batch, while the others only send their shards.
+
+A batch needs the shards of all workers. They could all compute one, but on CPUs they take cores and bandwidth from each
+other. So the checker names each block that it gathers, and the others have FSDP2 prepare their part of it.
+
+Anything else that the batch asks of them gets a worthless answer. Its gradients then differ, as they do if the batch
+writes to shards. So a difference proves nothing here, and only makes all workers compute; see `Rechecks`.
+"""
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.communicator.group import Group
+from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.errors import PeerLost
+from elaswave.script.assigned import assigned
+from elaswave.script.loop.kind import Driver
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+class _Served(Exception):
+    """Ends FSDP2's `unshard` before it keeps anything: this worker needs no unsharded weights."""
+
+
+class ServedCheck(EnginePart):
+    """The check of a batch by one worker, the checker, to which the other workers only serve their shards."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine)
+        self._is_serving = False
+        engine.loop.rechecks.can_be_served = self._is_possible
+
+    def _is_possible(self) -> bool:
+        """Return whether one worker can check a batch while the others only serve their shards.
+
+        On devices that saves nothing, as each computes by itself. In a framework's batches, workers meet in more than
+        gathers.
+        """
+        engine = self._engine
+        loop = self._loop
+        has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
+        # the script counts something, such as tokens, over all batches first
+        counts_first = loop.present_step is not None and loop.present_step._count_of is not None
+        has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
+        return not (engine.is_on_device or has_framework or counts_first or has_buckets or engine.grid.partners > 1)
+
+    @property
+    def _is_checking(self) -> bool:
+        """Whether the present round of batches is a check that only one worker computes."""
+        engine = self._engine
+        return engine.rounds.is_recheck and self._loop.status.is_computing and self._loop.rechecks.checker is not None
+
+    @property
+    def is_on(self) -> bool:
+        """Whether such a check is under way, with this worker as the checker or as a sender of shards."""
+        return self._is_serving or (self._is_checking and self._loop.status.open_batch is not None)
+
+    def before_batches(self) -> None:
+        """Send this worker's shards to the worker that recomputes a batch as a check, if any. Raises PeerLost.
+
+        That worker, the checker, broadcasts the number of each FSDP2 unit that it needs, and None at the end. On the
+        checker itself this returns at once.
+        """
+        engine = self._engine
+        rechecks = self._loop.rechecks
+        group = self._loop.workers.group
+        if (checker := rechecks.checker) is None or not rechecks.pending:
+            return
+        for _, unit in engine.kept.units:
+            unit.wait_for_unshard()  # the script may have prefetched it
+        if checker == group.rank:
+            return
+        engine.kept.reshard()
+        shares_replica = group.rank in engine.grid.ranks_along("shards", checker)
+        while (number := states.broadcast(group, None, checker)) is not None:
+            if shares_replica:
+                self._serve(engine.kept.units[number][0])
+        rechecks.pending = []
+
+    def _serve(self, module: Any) -> None:
+        """Send this worker's shard of a module to the checker, by an `unshard` that `gather` then breaks off."""
+        with assigned(self, _is_serving=True), suppress(_Served):
+            module.unshard()
+
+    def gather(self, module: Any, part: torch.Tensor, whole: torch.Tensor) -> bool:
+        """Gather a module's weights to the checker alone, in place of an all-gather; return whether they are valid.
+
+        `part` is this worker's shard, and `whole` receives all. On a worker that serves, this raises _Served once its
+        shard is sent.
+        """
+        engine = self._engine
+        if self._is_serving:
+            _gather_to_checker(engine.collectives.group_along("shards"), part, whole, is_checker=False)
+            raise _Served
+        if engine.is_live:
+            group = self._loop.workers.group
+            number = next(number for number, (other, _) in enumerate(engine.kept.units) if other is module)
+            try:
+                states.broadcast(group, number, group.rank)
+                _gather_to_checker(engine.collectives.group_along("shards"), part, whole, is_checker=True)
+            except PeerLost:
+                engine.interruption.note_failure()
+        return engine.is_live
+
+    def after_batch(self) -> None:
+        """Tell the workers that serve that the checker's batch is over, and free its gathered weights. Raises PeerLost.
+
+        So all workers gather the same blocks from here on.
+        """
+        if self._is_checking:
+            group = self._loop.workers.group
+            self._engine.kept.reshard()
+            states.broadcast(group, None, group.rank)
+
+
+def _gather_to_checker(shards: Group, part: torch.Tensor, whole: torch.Tensor, *, is_checker: bool) -> None:
+    """Let the checker read the shards from the others' memory; where they don't allow that, all workers gather."""
+    with shards.exposing([part]) as others:
+        if others is None:
+            shards.all_gather(part, whole)
+            return
+        if not is_checker:
+            return
+        for rank, row in enumerate(whole.view(shards.size, -1)):
+            if rank == shards.rank:
+                row.copy_(part)
+            else:
+                ((address, _),) = others.tables[rank]
+                others.copy(rank, [(address, row.data_ptr(), row.nbytes)])

@@ -1,0 +1,88 @@
+"""Checks that a standby computes correctly, by comparing the gradients of the interrupted step that it repeats.
+
+That takes no further batch. After the first round of a pass, the exact gradient sums have one batch of every worker,
+and all workers learn a digest of them. A standby that repeats the step computes the failed worker's batch. So the
+digest is the same again only if its gradients are, in every shard.
+
+As in `served_check`, a difference only makes all workers recompute another worker's batch; see `Rechecks`.
+"""
+
+from typing import TYPE_CHECKING
+
+from elaswave.communicator.reports import digest_sums
+from elaswave.engines.sharded.component import EnginePart
+from elaswave.state.numerics.digests import combine
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+class FirstRound(EnginePart):
+    """Digests the sums after the first round of each pass, and compares them when a new worker repeats that pass."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine)
+        self._step = 0
+        # digests of the gradient sums in `_step`, by pass, number of workers and scales
+        self._digests = dict[tuple[int, ...], int]()
+        self._key: tuple[int, ...] | None = None  # the present pass's key, until its first round is digested
+        self._expected: int | None = None  # the digest from before a failure, which a new worker must reproduce
+
+    def before_batches(self) -> None:
+        """Decide whether to digest the gradient sums after each worker's first batch. Raises PeerLost.
+
+        Without new workers, the digest is recorded. If a new worker repeats a step that has such a record, the digests
+        are compared, and it need not be checked with an extra batch.
+        """
+        loop = self._loop
+        rechecks = loop.rechecks
+        step = loop.present_step
+        assert step is not None
+        self._key = self._expected = None
+        if step.number != self._step:
+            self._step = step.number
+            self._digests = {}
+        if not self._can_check_standby:
+            return
+        key = step.passes, len(loop.workers.ids), *loop.gradients.open().exponents
+        if not rechecks.referee.docket.newcomers_in(step.number):  # an unchecked worker's sums are no reference
+            self._key = key
+        elif rechecks.checker is not None and rechecks.pending:
+            recorded = {*loop.workers.gather("looks for earlier sums", self._digests.get(key))} - {None}
+            if len(recorded) == 1:
+                self._key = key
+                (self._expected,) = recorded
+                rechecks.rely_on_sums()
+
+    @property
+    def _can_check_standby(self) -> bool:
+        """Whether a standby could repeat this step, and the sums would have all gradients of its first batch."""
+        engine = self._engine
+        loop = self._loop
+        if not (engine.swap.suits_job and engine.member.is_exact and loop.rechecks.referee.checks_newcomers):
+            return False
+        all_have_batches = 1 < len(loop.workers.ids) <= len(loop.assignment.all_batches)
+        return all_have_batches and loop.rechecks.can_be_served() and loop.gradients.open().is_reduced
+
+    def after_batch(self) -> None:
+        """Record or compare the digest of all shards' sums, if the first round has just ended. Raises PeerLost."""
+        engine = self._engine
+        key = self._key
+        if key is None or engine.rounds.is_recheck or engine.gradients.is_first_of_two:
+            return
+        self._key = None
+        sums = engine.gradients.sharded_sums
+        assert sums is not None
+        engine.confirm_results()
+        sum_digests = sorted(sums.start_digests(engine.member.mesh.read).results().items())
+        # Digests are linear, so errors in two shards or parameters could cancel in a plain sum.
+        own_digest = combine([hash((engine.kept.rank, engine.batch_weight() or 0.0, *sums.touched, *sum_digests))])
+        reports = self._loop.workers.exchange("has computed its first batch", sums=digest_sums([own_digest]))
+        (digest,) = reports.summaries["sums"]
+        if self._expected is None:
+            self._digests[key] = digest
+        elif digest == self._expected:
+            self._loop.rechecks.confirm_sums()
+
+    def after_batches(self) -> None:
+        self._key = None
