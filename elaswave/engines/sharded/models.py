@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.base.device import CPU
+from elaswave.engines.sharded.collectives.fsdp_collectives import Gather, Reduce
 from elaswave.engines.sharded.component import EnginePart
 from elaswave.engines.sharded.fsdp.meshes import Meshes, context_of, find_unkept_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import (
@@ -17,10 +18,8 @@ from elaswave.engines.sharded.fsdp.unit_collectives import (
     skip_gathers,
 )
 from elaswave.engines.sharded.fsdp.units import Unit, block_names, units_of
-from elaswave.engines.sharded.gradients.sharded_sums import Reduce
 from elaswave.engines.sharded.guards import refuse_global_batch
 from elaswave.engines.sharded.master_weights import Bucket
-from elaswave.engines.sharded.unsharded_tensors import Gather
 from elaswave.errors import ConfigError, NotElastic
 
 if TYPE_CHECKING:

@@ -5,20 +5,17 @@ again, so the survivors reshard the state, and repeat the call.
 """
 
 import math
-import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator.reports import Summary
 from elaswave.engines.sharded.fsdp.dtensors import local_of
-from elaswave.engines.sharded.fsdp.unit_collectives import AllGather
 from elaswave.engines.sharded.registered_objects import ShardedKept
 from elaswave.errors import NotElastic
 from elaswave.script.assigned import assigned
@@ -30,37 +27,6 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up without rounding
-
-
-class Gather(AllGather):
-    """Takes the place of FSDP2's collective that gathers the weights of a unit."""
-
-    def __init__(self, engine: "ShardedEngine", module: Any, name: str) -> None:
-        self._engine = engine
-        self._module = weakref.ref(module)  # weak, as the module holds this object
-        self._name = name
-
-    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return self._engine.block_buffers.empty(int(size[0]), dtype, device)
-
-    def __call__(
-        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
-    ) -> None:
-        """Gather a unit's weights from all shards; if the others can't answer, fill in this worker's shard for all.
-
-        During a `ServedCheck`, only the checking worker gets the weights.
-        """
-        served_check = self._engine.served_check
-        if served_check.is_on and served_check.gather(self._module(), input_tensor, output_tensor):
-            return
-        device = output_tensor.device
-        self._engine.collectives.check_all_do(f"uses the sharded module {self._name} outside of job.share")
-        self._engine.collectives.check_lockstep(f"gathers {self._name}")
-        axes = self._engine.grid.shard_axes(group.size())
-        done = self._engine.collectives.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), axes)
-        if not done:  # this worker's shard stands in for all: zeros would become NaN where the model normalizes
-            output_tensor.view(group.size(), -1).copy_(input_tensor.clone())
-        self._engine.ahead.after_collective()
 
 
 class UnshardedTensors:

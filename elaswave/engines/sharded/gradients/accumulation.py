@@ -8,7 +8,8 @@ from torch import nn
 from elaswave.base.device_copies import PendingRead
 from elaswave.communicator.group import Group
 from elaswave.config import Numerics
-from elaswave.engines.sharded.gradients.sharded_sums import MixedSums, ShardedSums, axes_with_direct_sends
+from elaswave.engines.sharded.gradients.combined_sums import MixedSums
+from elaswave.engines.sharded.gradients.sharded_sums import ShardedSums, axes_with_direct_sends
 from elaswave.errors import PeerLost
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX

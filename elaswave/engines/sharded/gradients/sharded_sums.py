@@ -17,7 +17,6 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from elaswave.base.allocation import scratch
@@ -26,11 +25,9 @@ from elaswave.base.device_copies import PendingRead, Read, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded.fsdp.dtensors import contiguous_strides, dtensor_like, gradient_of, local_shard_of
-from elaswave.engines.sharded.fsdp.unit_collectives import ReduceScatter, dtype_if_reduced
 from elaswave.engines.sharded.fsdp.units import Unit, trained_parts
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.guards import BatchGradients
-from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.audit import SumAudit, SumDigests
 from elaswave.state.numerics.collectives import CollectiveGroup
@@ -44,7 +41,6 @@ from elaswave.state.numerics.flat_sums import (
     dtype_of_sums,
 )
 from elaswave.state.numerics.scales import Scaled
-from elaswave.state.numerics.sums import Sums
 
 CONVERSIONS = 8  # of sums to gradients, each of which frees its sums
 WEIGHED_TOO_LATE = "must come before backward(), which reduces the gradients of a sharded model at once"
@@ -543,147 +539,3 @@ class ShardedSums(Scaled):
         for number, total in self._totals.items():
             digests.add(number, None, {"": total})
         return digests
-
-
-class MixedSums:
-    """Sums of parameters that every worker has, followed by those of sharded ones; the same methods as `Sums`."""
-
-    def __init__(self, whole: Sums, sharded: ShardedSums) -> None:
-        self._plain_and_sharded = (whole, sharded)
-        self.is_reduced = not whole.parameters  # backward reduces the sharded gradients itself
-        self._bound = len(whole.parameters)  # the index of the first sharded parameter
-        self.sharded_sums = sharded
-        self.parameters = [*whole.parameters, *sharded.parameters]
-        self.device = whole.device
-        self._retained = list[tuple[list[torch.Tensor | None], float, bool]]()  # unsharded gradients, by batch
-
-    exponents = property(lambda self: self._joined("exponents"))
-    largest = property(lambda self: self._joined("largest"))
-    touched = property(lambda self: self._joined("touched"))
-
-    def _joined(self, name: str) -> list[Any]:
-        """Return the per-parameter list `name` of the unsharded sums, followed by that of the sharded ones."""
-        return [value for sums in self._plain_and_sharded for value in getattr(sums, name)]
-
-    def _parts(self, values: Sequence[Any]) -> Iterable[tuple[Any, Sequence[Any]]]:
-        """Pair the unsharded and the sharded sums, each with its part of `values`, which has one per parameter."""
-        return zip(self._plain_and_sharded, (values[: self._bound], values[self._bound :]), strict=True)
-
-    def begin(self, batches: int = 1) -> None:
-        self._retained = []
-        for sums in self._plain_and_sharded:
-            sums.begin(batches)
-
-    def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
-        """End a batch in both sums, as `Sums.accumulate` does; if gradients are retained, keep the unsharded ones."""
-        whole, sharded = self._plain_and_sharded
-        if sharded.retains:
-            self._retained.append(([parameter.grad for parameter in whole.parameters], weight, is_last))
-        whole.accumulate(weight, is_last=is_last, may_overwrite=not sharded.retains)
-        sharded.accumulate(weight)
-
-    def sum_again(self, batches: int) -> None:
-        """Sum the retained gradients of all batches again with the present scales; see `ShardedSums.retains`."""
-        whole, sharded = self._plain_and_sharded
-        whole.begin(batches)
-        for gradients, weight, is_last in self._retained:
-            whole.prepare_batch()
-            for parameter, gradient in zip(whole.parameters, gradients, strict=True):
-                parameter.grad = gradient
-            whole.accumulate(weight, is_last=is_last, may_overwrite=False)
-        sharded.sum_again()
-
-    def prepare_batch(self) -> None:
-        """Prepare the sums of the unsharded parameters for a batch; the sharded ones need nothing."""
-        self._plain_and_sharded[0].prepare_batch()
-
-    def pending_reads(self) -> list[PendingRead]:
-        """Return the reads from the device that the unsharded and the sharded sums still need."""
-        return [*self._plain_and_sharded[0].pending_reads(), *self.sharded_sums.pending_reads()]
-
-    def needs_rescaling(self, largest: Sequence[float]) -> bool:
-        return any(sums.needs_rescaling(magnitudes) for sums, magnitudes in self._parts(largest))
-
-    def rescale(self, largest: Sequence[float]) -> None:
-        for sums, magnitudes in self._parts(largest):
-            sums.rescale(magnitudes)
-
-    def reduce(self, workers: CollectiveGroup, weight: float) -> None:
-        for sums in self._plain_and_sharded:
-            if sums.parameters:
-                sums.reduce(workers, weight)
-
-    def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
-        """Reduce both sums, and return their combined digests, by which an audit finds a worker that adds wrongly.
-
-        Return None if neither was audited.
-        """
-        results = [sums.reduce_audited(workers, weight) for sums in self._plain_and_sharded if sums.parameters]
-        audits = [digests for digests in results if digests is not None]
-        if not audits:
-            return None
-        parts, totals = zip(*audits, strict=True)
-        return SumDigests([*map(combine, zip(*parts, strict=True))], combine(totals))
-
-    def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        self._retained = []
-        for (sums, is_touched), (_, magnitudes) in zip(self._parts(touched), self._parts(largest), strict=True):
-            sums.set_gradients(is_touched, magnitudes)
-
-
-class _Unread(torch.Tensor):
-    """A buffer for gradients that nobody reads. FSDP2 doesn't fill it, so it takes neither time nor pages."""
-
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Skip the operation by which FSDP2 copies gradients into this buffer, and run all others."""
-        return None if str(func) == "fsdp.chunk_cat" else super().__torch_function__(func, types, args, kwargs)
-
-
-class Reduce(ReduceScatter):
-    """Takes the place of FSDP2's reduction for one unit.
-
-    The gradients go into the sums by `add`, which returns whether the script is kept from reading `.grad`. FSDP2 sets
-    that to the output, which so needs neither values nor a conversion. While `is_worthless`, `add` reads no gradients.
-    """
-
-    def __init__(
-        self,
-        unit: Unit,
-        add: Callable[[Unit, torch.Tensor], bool],
-        buffers: BlockBuffers,
-        is_worthless: Callable[[], bool],
-    ) -> None:
-        self._unit = unit
-        self._add = add
-        self._buffers = buffers
-        self._is_worthless = is_worthless
-
-    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Return an uninitialized buffer for the input or the output of a reduction.
-
-        On a CPU, the input of a batch whose results are discarded is a buffer that FSDP2 doesn't fill.
-        """
-        output_dtype = dtype_if_reduced(self._unit, size[0])
-        buffer = self._buffers.empty(int(size[0]), output_dtype or dtype, device)
-        is_input = output_dtype is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
-        return buffer.as_subclass(_Unread) if is_input and device == CPU and self._is_worthless() else buffer
-
-    def __call__(
-        self,
-        output_tensor: torch.Tensor,
-        input_tensor: torch.Tensor,
-        group: dist.ProcessGroup,
-        op: Any,
-        async_op: bool = False,
-    ) -> None:
-        """Add the gradients to the step's sums; the output, which becomes `.grad`, is zeroed if it may be read."""
-        if not self._add(self._unit, input_tensor.view(group.size(), -1)):
-            output_tensor.zero_()
-
-    def alone(self, reduced: torch.Tensor) -> None:
-        """Add the gradients of a unit that has a single shard: FSDP2 then reduces nothing, and only calls this hook."""
-        if not reduced.is_cpu:  # the hook has a stream of its own, and FSDP2 frees this once it has queued a cast there
-            reduced.record_stream(torch.accelerator.current_stream())
-        if self._unit.mesh_info.shard_mesh_size == 1:
-            self._add(self._unit, reduced.view(1, -1))

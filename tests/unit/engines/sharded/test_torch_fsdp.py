@@ -16,6 +16,7 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from elaswave.engines.sharded import torch_patches
+from elaswave.engines.sharded.collectives.fsdp_collectives import Reduce
 from elaswave.engines.sharded.collectives.process_group import JobGroup
 from elaswave.engines.sharded.fsdp.default_group import leave_group, make_group
 from elaswave.engines.sharded.fsdp.dtensors import gradient_of, rows_of
@@ -23,7 +24,6 @@ from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of, reshar
 from elaswave.engines.sharded.fsdp.meshes import Meshes, find_unkept_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import pack_gradients_unwidened, replace_collectives, skip_gathers
 from elaswave.engines.sharded.fsdp.units import units_of
-from elaswave.engines.sharded.gradients.sharded_sums import Reduce
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
 from elaswave.errors import ConfigError
