@@ -84,7 +84,7 @@ def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
     for name, degree in degrees.items():
         if degree < 1:
             raise ConfigError(f"--{name}", degree, "give at least 1")
-    if workers % (partners := Grid.of_one_group(*degrees.values()).partners):
+    if workers % (partners := Grid.of_one_group(*degrees.values()).mp_size):
         raise ConfigError("--workers", workers, f"give a multiple of {partners}, the size of a model-parallel group")
     return degrees
 

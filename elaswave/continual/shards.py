@@ -32,10 +32,10 @@ def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
         return values
     if not is_sharded(parameter):
         return values.to(parameter.device)
-    from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, part_of
+    from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_slice_of
 
     if values.shape == parameter.shape:
-        values = part_of(values, parameter).clone(memory_format=torch.contiguous_format)
+        values = local_slice_of(values, parameter).clone(memory_format=torch.contiguous_format)
     return dtensor_like(values.to(parameter.device), parameter)
 
 

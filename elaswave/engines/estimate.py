@@ -131,7 +131,7 @@ class JobSize:
     @property
     def partners(self) -> int:
         """The number of workers in a model-parallel group."""
-        return Grid.of_one_group(self.tp, self.cp, self.ep).partners
+        return Grid.of_one_group(self.tp, self.cp, self.ep).mp_size
 
     @property
     def shards(self) -> int:

@@ -70,6 +70,7 @@ def _is_one_block(tensor: torch.Tensor) -> bool:
 
 
 def _mappings() -> list[_Mapping]:
+    """Return the memory mappings of this process, from /proc/self/maps."""
     mappings = []
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         addresses, _, offset, _, _, *path = line.split(maxsplit=5)

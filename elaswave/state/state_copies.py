@@ -44,15 +44,15 @@ def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
 
 def _replace_in_all(values: list[Any], replace: ReplaceAll) -> list[Any]:
     """Apply `replace_tensors` to each value, with one call of `replace` for many tensors where that is possible."""
-    kinds = {*map(type, values)} - IMMUTABLE_TYPES
-    if not kinds:
+    mutable_types = {*map(type, values)} - IMMUTABLE_TYPES
+    if not mutable_types:
         return values
-    if all(issubclass(kind, torch.Tensor) for kind in kinds):
+    if all(issubclass(kind, torch.Tensor) for kind in mutable_types):
         return map_either(map(isinstance, values, repeat(torch.Tensor)), values, replace, list)
     if {*map(type, values)} == {dict}:  # as an optimizer has one for each parameter
         items = iter(_replace_in_all([*chain.from_iterable(map(dict.values, values))], replace))
         return [dict(zip(keys, items, strict=False)) for keys in values]
-    return [replace_tensors(value, replace) if type(value) in kinds else value for value in values]
+    return [replace_tensors(value, replace) if type(value) in mutable_types else value for value in values]
 
 
 def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAll, if_false: ReplaceAll) -> list[Any]:
@@ -61,20 +61,23 @@ def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAl
     Each function is called at most once, with a list of all its values.
     """
     choices = [*conditions]
-    parts = [*compress(values, map(not_, choices))], [*compress(values, choices)]
-    results = [iter(function(part) if part else ()) for function, part in zip((if_false, if_true), parts, strict=True)]
+    partitions = [*compress(values, map(not_, choices))], [*compress(values, choices)]
+    results = [
+        iter(function(partition) if partition else ())
+        for function, partition in zip((if_false, if_true), partitions, strict=True)
+    ]
     return [*map(next, map(results.__getitem__, choices))]  # False picks the first iterator, True the second
 
 
 def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     """Return clones of the tensors; all scalar ones, such as an optimizer's step counts, share one kernel launch."""
-    are_numbers = [
+    are_scalars = [
         kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
     ]
     clone_each = partial(map, torch.Tensor.clone)
     clone_all = getattr(torch, "_foreach_clone", clone_each)  # older releases lack it
     with torch.no_grad():
-        return map_either(are_numbers, tensors, clone_all, clone_each)
+        return map_either(are_scalars, tensors, clone_all, clone_each)
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:

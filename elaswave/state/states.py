@@ -23,7 +23,7 @@ from elaswave.communicator.spans import Spans
 from elaswave.errors import ConfigError, ProtocolError
 
 GatherBytes = Callable[[torch.Tensor, torch.Tensor, Spans], object]
-"""A function that gathers bytes from all members, with the arguments of `Group.all_gather`."""
+"""A function that gathers bytes from all workers, with the arguments of `Group.all_gather`."""
 
 SKELETON_BYTES_MAX = 64 << 20
 MESSAGE_BYTES = 1 << 20  # tensors are sent together up to this size
@@ -52,12 +52,12 @@ def _dtype(descr: Any) -> np.dtype:
 
 def _build_enum_member(module: str, path: str, name: str) -> Enum:
     """Return a member of an enumeration that this process has imported; nothing is imported for a state."""
-    holder: Any = sys.modules.get(module)
+    enum_class: Any = sys.modules.get(module)
     for part in path.split("."):
-        holder = getattr(holder, part, None)
-    if not (isinstance(holder, type) and issubclass(holder, Enum)):
+        enum_class = getattr(enum_class, part, None)
+    if not (isinstance(enum_class, type) and issubclass(enum_class, Enum)):
         raise ConfigError("job.keep", f"{module}.{path}", "is an enumeration in the state, which this script lacks")
-    return holder[name]
+    return enum_class[name]
 
 
 def _sparse_parts(tensor: torch.Tensor) -> list[Any]:
@@ -70,7 +70,7 @@ def _build_sparse(indices: torch.Tensor, values: torch.Tensor, shape: list[int],
     return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=is_coalesced, check_invariants=True)
 
 
-class Form(NamedTuple):
+class Codec(NamedTuple):
     """How the values of a type are stored and sent: `build(*parts_of(value))` is the value again."""
 
     kind: type
@@ -79,55 +79,55 @@ class Form(NamedTuple):
     is_immutable: bool = False  # its values can't change, and hold nothing that can
 
 
-FORMS = {
-    "array": Form(np.ndarray, _array_parts, _build_array),
-    "number": Form(
+CODECS = {
+    "array": Codec(np.ndarray, _array_parts, _build_array),
+    "number": Codec(
         np.generic,
         lambda value: [np.lib.format.dtype_to_descr(value.dtype), value.tobytes().hex()],
         lambda descr, data: np.frombuffer(bytes.fromhex(data), _dtype(descr))[0],
         is_immutable=True,
     ),
-    "sparse": Form(torch.Tensor, _sparse_parts, _build_sparse),
-    "enum": Form(
+    "sparse": Codec(torch.Tensor, _sparse_parts, _build_sparse),
+    "enum": Codec(
         Enum,
         lambda value: [type(value).__module__, type(value).__qualname__, value.name],
         _build_enum_member,
         is_immutable=True,
     ),
-    "complex": Form(complex, lambda value: [value.real, value.imag], complex, is_immutable=True),
-    "bytes": Form(bytes, lambda value: [value.hex()], bytes.fromhex, is_immutable=True),
-    "bytearray": Form(bytearray, lambda value: [value.hex()], bytearray.fromhex),
-    "set": Form(set, lambda value: [list(value)], set),
-    "frozenset": Form(frozenset, lambda value: [list(value)], frozenset),
-    "deque": Form(deque, lambda value: [list(value), value.maxlen], deque),
-    "size": Form(torch.Size, lambda value: [list(value)], torch.Size, is_immutable=True),
-    "dtype": Form(
+    "complex": Codec(complex, lambda value: [value.real, value.imag], complex, is_immutable=True),
+    "bytes": Codec(bytes, lambda value: [value.hex()], bytes.fromhex, is_immutable=True),
+    "bytearray": Codec(bytearray, lambda value: [value.hex()], bytearray.fromhex),
+    "set": Codec(set, lambda value: [list(value)], set),
+    "frozenset": Codec(frozenset, lambda value: [list(value)], frozenset),
+    "deque": Codec(deque, lambda value: [list(value), value.maxlen], deque),
+    "size": Codec(torch.Size, lambda value: [list(value)], torch.Size, is_immutable=True),
+    "dtype": Codec(
         torch.dtype,
         lambda value: [str(value).removeprefix("torch.")],
         lambda name: getattr(torch, name),
         is_immutable=True,
     ),
-    "device": Form(torch.device, lambda value: [str(value)], torch.device, is_immutable=True),
-    "range": Form(range, lambda value: [value.start, value.stop, value.step], range, is_immutable=True),
-    "slice": Form(slice, lambda value: [value.start, value.stop, value.step], slice, is_immutable=True),
-    "path": Form(PosixPath, lambda value: [str(value)], PosixPath, is_immutable=True),
-    "date": Form(date, lambda value: [value.isoformat()], date.fromisoformat, is_immutable=True),
-    "datetime": Form(datetime, lambda value: [value.isoformat()], datetime.fromisoformat, is_immutable=True),
-    "timedelta": Form(
+    "device": Codec(torch.device, lambda value: [str(value)], torch.device, is_immutable=True),
+    "range": Codec(range, lambda value: [value.start, value.stop, value.step], range, is_immutable=True),
+    "slice": Codec(slice, lambda value: [value.start, value.stop, value.step], slice, is_immutable=True),
+    "path": Codec(PosixPath, lambda value: [str(value)], PosixPath, is_immutable=True),
+    "date": Codec(date, lambda value: [value.isoformat()], date.fromisoformat, is_immutable=True),
+    "datetime": Codec(datetime, lambda value: [value.isoformat()], datetime.fromisoformat, is_immutable=True),
+    "timedelta": Codec(
         timedelta, lambda value: [value.days, value.seconds, value.microseconds], timedelta, is_immutable=True
     ),
-    "counter": Form(Counter, lambda value: [dict(value)], Counter),
-    "defaultdict": Form(
+    "counter": Codec(Counter, lambda value: [dict(value)], Counter),
+    "defaultdict": Codec(
         defaultdict,
         lambda value: [getattr(value.default_factory, "__name__", ""), dict(value)],
         lambda name, entries: defaultdict(FACTORIES.get(name), entries),
     ),
-    "dict": Form(type(None), lambda value: [list(value.items())], dict),  # chosen for dicts whose keys are not simple
+    "dict": Codec(type(None), lambda value: [list(value.items())], dict),  # chosen for dicts whose keys are not simple
 }
 """All types that count as data, beside `SIMPLE` ones, tensors, lists, tuples and dicts; the names are in files."""
-FORM_NAMES = {form.kind: name for name, form in FORMS.items()}
+CODEC_NAMES = {codec.kind: name for name, codec in CODECS.items()}
 BASES = np.generic, Enum, torch.Tensor  # their values may be of derived types
-IMMUTABLE_TYPES = frozenset({type(None), *SIMPLE, *(form.kind for form in FORMS.values() if form.is_immutable)})
+IMMUTABLE_TYPES = frozenset({type(None), *SIMPLE, *(codec.kind for codec in CODECS.values() if codec.is_immutable)})
 _IMMUTABLE_BASES = tuple(base for base in BASES if base in IMMUTABLE_TYPES)
 
 
@@ -142,7 +142,7 @@ def is_immutable(value: Any) -> bool:
 def storable(value: Any, name: str = "state") -> Any:
     """Convert a value to tensors, numbers, strings, lists, tuples and dicts, which `torch.load` reads safely.
 
-    Refuses types that are not in `FORMS`; `name`: of the value, for messages.
+    Refuses types that are not in `CODECS`; `name`: of the value, for messages.
     """
     key_path = list[Any]()
     try:
@@ -154,6 +154,7 @@ def storable(value: Any, name: str = "state") -> Any:
 
 
 def is_storable(value: Any) -> bool:
+    """Return whether `storable` accepts a value, so that it can be saved or sent without pickle."""
     try:
         storable(value)
     except ConfigError:
@@ -167,11 +168,11 @@ def _storable(value: Any, key_path: list[Any]) -> Any:
         return value
     if isinstance(value, torch.Tensor) and value.layout is torch.strided:
         return value.detach()
-    name = FORM_NAMES.get(next((base for base in BASES if isinstance(value, base)), type(value)))
+    name = CODEC_NAMES.get(next((base for base in BASES if isinstance(value, base)), type(value)))
     if name is None and isinstance(value, dict) and not all(type(key) in SIMPLE and key != KIND for key in [*value]):
         name = "dict"
     if name is not None:
-        return {KIND: name, BODY: [_storable(part, key_path) for part in FORMS[name].parts_of(value)]}
+        return {KIND: name, BODY: [_storable(part, key_path) for part in CODECS[name].parts_of(value)]}
     if isinstance(value, dict):
         entries = OrderedDict() if type(value) is OrderedDict else dict[Any, Any]()
         entries.update((key, _storable_item(item, key, key_path)) for key, item in [*value.items()])
@@ -188,6 +189,7 @@ def _storable(value: Any, key_path: list[Any]) -> Any:
 
 
 def _storable_item(value: Any, key: Any, key_path: list[Any]) -> Any:
+    """Convert a container's item for `storable`; its `key` stays in `key_path` if that fails, for the error."""
     key_path.append(key)
     result = _storable(value, key_path)
     key_path.pop()
@@ -197,7 +199,7 @@ def _storable_item(value: Any, key: Any, key_path: list[Any]) -> Any:
 def from_storable(value: Any) -> Any:
     """Rebuild a value from the result of `storable`."""
     if isinstance(value, dict) and KIND in value:
-        return FORMS[value[KIND]].build(*from_storable(value[BODY]))
+        return CODECS[value[KIND]].build(*from_storable(value[BODY]))
     return map_items(value, from_storable)
 
 
@@ -243,11 +245,11 @@ def unpack(value: Any, tensors: list[torch.Tensor]) -> Any:
 
 def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
     """Rebuild a value from the result of `_pack`; `tensor_of` returns each tensor, given its description."""
-    kind, body, *more = value
+    kind, body, *details = value
     if kind == "tensor":
-        return tensor_of(body, *more)
+        return tensor_of(body, *details)
     if kind == "dict":
-        (attributes,) = more
+        (attributes,) = details
         entries = dict[Any, Any]() if attributes is None else OrderedDict()
         if isinstance(entries, OrderedDict):
             vars(entries).update(_unpack(attributes, tensor_of))
@@ -261,12 +263,12 @@ def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
 
 def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], list[Any]]]:
     """Yield the path and the description of each tensor of a packed value, in the order of `pack`."""
-    kind, body, *more = skeleton
+    kind, body, *details = skeleton
     if kind == "tensor":
-        yield path, [body, *more]
+        yield path, [body, *details]
     elif kind == "dict":
-        # An OrderedDict's attributes, `more[0]`, come first, under the key `[]`, which no real key equals.
-        for key, item in body if more == [None] else [([], more[0]), *body]:
+        # An OrderedDict's attributes, `details[0]`, come first, under the key `[]`, which no real key equals.
+        for key, item in body if details == [None] else [([], details[0]), *body]:
             yield from _tensors_in(item, (*path, key))
     elif kind in ("list", "tuple"):
         for index, item in enumerate(body):
@@ -281,9 +283,9 @@ def _buffers_for(
     The buffers for such tensors are on `device`. Matching tensors in `reusable` serve as buffers.
     """
     buffers = list[tuple[torch.Tensor, bool]]()
-    for place in _tensors_in(skeleton):
-        _, (kind, shape, stride, was_on_device) = place
-        buffer = reusable.get(repr(place)) if reusable else None
+    for path_and_description in _tensors_in(skeleton):
+        _, (kind, shape, stride, was_on_device) = path_and_description
+        buffer = reusable.get(repr(path_and_description)) if reusable else None
         if buffer is None:
             buffer = torch.empty_strided(
                 shape, stride, dtype=getattr(torch, kind), device=device if was_on_device else CPU
@@ -298,46 +300,46 @@ def _reusable_tensors(value: Any) -> dict[str, torch.Tensor]:
     These are its large host tensors that share their memory with no other.
     """
     tensors = list[torch.Tensor]()
-    places = [*_tensors_in(pack(value, tensors))]
+    paths_and_descriptions = [*_tensors_in(pack(value, tensors))]
     num_users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors if type(tensor) is torch.Tensor)
     return {
-        repr(place): tensor
-        for place, tensor in zip(places, tensors, strict=True)
+        repr(path_and_description): tensor
+        for path_and_description, tensor in zip(paths_and_descriptions, tensors, strict=True)
         if type(tensor) is torch.Tensor and tensor.is_cpu and num_users[tensor.data_ptr()] == 1
         if MESSAGE_BYTES <= tensor.nbytes == tensor.untyped_storage().nbytes()
     }
 
 
-def _memory(tensor: torch.Tensor) -> torch.Tensor:
+def _flat_view(tensor: torch.Tensor) -> torch.Tensor:
     """Return a flat view of a dense tensor, with the elements in the order in which they lie in memory."""
     return tensor.as_strided((tensor.numel(),), (1,))
 
 
 def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU) -> Any:
-    """Send the value of member `source` to all; tensors on a device there come to `device`. Raises PeerLost."""
+    """Send the value of worker `source` to all; tensors on a device there come to `device`. Raises PeerLost."""
     if group.size == 1:
         return value
     return _transfer(group, value, source, device, lambda message: group.broadcast(message, source))
 
 
 def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> Any:
-    """Send the value of member `source` to some members, as `broadcast` does; only these and `source` call this.
+    """Send the value of worker `source` to some workers, as `broadcast` does; only these and `source` call this.
 
     A receiver may pass an outdated value. Its large tensors are overwritten by those at the same place of the new one.
     """
     ranks = [source, *receivers]
     position = tree.position_of(ranks.index(group.rank), len(ranks))
 
-    def pass_on(message: torch.Tensor) -> None:
+    def relay(message: torch.Tensor) -> None:
         if position.parent is not None:
             group.shift([], [(ranks[position.parent], message)])
         group.shift([(ranks[child], message) for child in position.children], [])
 
-    return _transfer(group, value, source, CPU, pass_on, outdated=value)
+    return _transfer(group, value, source, CPU, relay, outdated=value)
 
 
 def all_gather(group: Group, value: Any, device: torch.device = CPU) -> list[Any]:
-    """Return the values of all members by rank; tensors on a device there come to `device`. Raises PeerLost."""
+    """Return the values of all workers by rank; tensors on a device there come to `device`. Raises PeerLost."""
     tensors = list[torch.Tensor]()
     return gather_packed(group, reports.exchange(group, pack(value, tensors)).rows, tensors, device)
 
@@ -349,42 +351,45 @@ def gather_packed(
     device: torch.device,
     on_device: GatherBytes | None = None,
 ) -> list[Any]:
-    """Gather the tensors of all members' packed values, and return the values by rank.
+    """Gather the tensors of all workers' packed values, and return the values by rank.
 
     This is the second half of `all_gather`.
 
     Args:
-        skeletons: each member's result of `pack`, which all have already.
-        tensors: the tensors of this member's value.
+        skeletons: each worker's result of `pack`, which all have already.
+        tensors: the tensors of this worker's value.
         device: where tensors arrive that were on a device.
         on_device: a gather between devices, with which their tensors stay off the host.
     """
     buffers = [_buffers_for(skeleton, device=device if on_device else CPU) for skeleton in skeletons]
-    targets = [[buffer for buffer, _ in of_member] for of_member in buffers]
+    targets = [[buffer for buffer, _ in rank_buffers] for rank_buffers in buffers]
     staged = [tensor for tensor in tensors if tensor.is_cpu or on_device is None]
-    host_targets = [[target for target in of_member if target.is_cpu] for of_member in targets]
+    host_targets = [[target for target in rank_buffers if target.is_cpu] for rank_buffers in targets]
     _gather_bytes(group.all_gather, group.mesh.read(_bytes_of(staged)), host_targets)
     if on_device is None:
-        return [_unpack_on(device, skeleton, of_member) for skeleton, of_member in zip(skeletons, buffers, strict=True)]
-    device_targets = [[target for target in of_member if not target.is_cpu] for of_member in targets]
+        return [
+            _unpack_on(device, skeleton, rank_buffers)
+            for skeleton, rank_buffers in zip(skeletons, buffers, strict=True)
+        ]
+    device_targets = [[target for target in rank_buffers if not target.is_cpu] for rank_buffers in targets]
     _gather_bytes(on_device, _bytes_of([tensor.to(device) for tensor in tensors if not tensor.is_cpu]), device_targets)
     return [*map(unpack, skeletons, targets)]
 
 
 def _bytes_of(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    return [_memory(tensor).view(torch.uint8) for tensor in tensors if tensor.numel()]
+    return [_flat_view(tensor).view(torch.uint8) for tensor in tensors if tensor.numel()]
 
 
 def _gather_bytes(
-    gather: GatherBytes, own_parts: Sequence[torch.Tensor], buffers: Sequence[Sequence[torch.Tensor]]
+    gather: GatherBytes, own_bytes: Sequence[torch.Tensor], buffers: Sequence[Sequence[torch.Tensor]]
 ) -> None:
-    """Fill the buffers of all members, in one collective."""
-    targets = [target for of_member in buffers for target in _bytes_of(of_member)]
+    """Fill the buffers of all workers, in one collective."""
+    targets = [target for rank_buffers in buffers for target in _bytes_of(rank_buffers)]
     if not targets:
         return
-    ends = [*accumulate(sum(buffer.nbytes for buffer in of_member) for of_member in buffers)]
+    ends = [*accumulate(sum(buffer.nbytes for buffer in rank_buffers) for rank_buffers in buffers)]
     data = targets[0].new_empty(ends[-1])
-    gather(torch.cat([data[:0], *own_parts]), data, [[span] for span in pairwise([0, *ends])])
+    gather(torch.cat([data[:0], *own_bytes]), data, [[span] for span in pairwise([0, *ends])])
     torch._foreach_copy_(targets, list(data.split([*map(len, targets)])))
 
 
@@ -400,12 +405,12 @@ def _transfer(
     value: Any,
     source: int,
     device: torch.device,
-    pass_on: Callable[[torch.Tensor], None],
+    relay: Callable[[torch.Tensor], None],
     outdated: Any = None,
 ) -> Any:
     """Send a value from `source` to the receivers, first its structure as JSON and then its tensors, and return it.
 
-    `pass_on` fills a tensor of each receiver with that of the source. A receiver reuses the large tensors of an
+    `relay` fills a tensor of each receiver with that of the source. A receiver reuses the large tensors of an
     `outdated` value.
     """
     tensors = list[torch.Tensor]()
@@ -415,22 +420,22 @@ def _transfer(
     if group.rank == source:
         data = torch.frombuffer(bytearray(json.dumps(pack(value, tensors)).encode()), dtype=torch.uint8)
         size[0] = len(data)
-    pass_on(size)
+    relay(size)
     if not 0 < int(size) <= SKELETON_BYTES_MAX:
         raise ProtocolError(f"a member sent a state of {int(size)} bytes beside its tensors")
     if group.rank != source:
         data = torch.empty(int(size), dtype=torch.uint8)
-    pass_on(data)
+    relay(data)
     skeleton = json.loads(data.numpy().tobytes())
     if group.rank != source:
         buffers = _buffers_for(skeleton, _reusable_tensors(outdated))
         tensors = [buffer for buffer, _ in buffers]
-    for parts in _messages(tensors):
-        host_parts = group.mesh.read(parts)
-        message = host_parts[0] if len(host_parts) == 1 else torch.cat(host_parts)
-        pass_on(message)
-        if group.rank != source and len(host_parts) > 1:
-            torch._foreach_copy_(host_parts, list(message.split([len(part) for part in host_parts])))
+    for chunks in _messages(tensors):
+        host_chunks = group.mesh.read(chunks)
+        message = host_chunks[0] if len(host_chunks) == 1 else torch.cat(host_chunks)
+        relay(message)
+        if group.rank != source and len(host_chunks) > 1:
+            torch._foreach_copy_(host_chunks, list(message.split([len(chunk) for chunk in host_chunks])))
     if group.rank == source:
         return value
     return _unpack_on(device, skeleton, buffers)
@@ -446,7 +451,7 @@ def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
             message = []
             size = 0
         if tensor.numel():
-            message.append(_memory(tensor).view(torch.uint8))
+            message.append(_flat_view(tensor).view(torch.uint8))
             size += tensor.nbytes
     if message:
         yield message
@@ -461,7 +466,7 @@ def as_text(value: Any, length_max: int) -> str | None:
         return None
     if sum(tensor.nbytes for tensor in tensors) > length_max:
         return None
-    data = [_memory(tensor).cpu().view(torch.uint8).numpy().tobytes() for tensor in tensors]
+    data = [_flat_view(tensor).cpu().view(torch.uint8).numpy().tobytes() for tensor in tensors]
     text = json.dumps([skeleton, [base64.b64encode(raw).decode() for raw in data]])
     return text if len(text) <= length_max else None
 
@@ -482,6 +487,6 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
     skeleton, data = json.loads(text)
     buffers = _buffers_for(skeleton)
     for number, (buffer, _) in enumerate(buffers):
-        memory = _memory(buffer).view(torch.uint8).numpy()
+        memory = _flat_view(buffer).view(torch.uint8).numpy()
         memory[:] = 0 if data is None else np.frombuffer(base64.b64decode(data[number]), np.uint8)
     return _unpack_on(device, skeleton, buffers)

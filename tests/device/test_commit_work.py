@@ -14,8 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import elaswave as ew
 from elaswave.base.kernels import in_torch
 from elaswave.engines.sharded.grid import Degrees, Grid
-from elaswave.engines.sharded.snapshots.flat_shards import pieces_of
-from elaswave.engines.sharded.snapshots.snapshot import ShardVersion
+from elaswave.engines.sharded.snapshots.flat_shards import local_shard_bytes
+from elaswave.engines.sharded.snapshots.snapshot import Snapshot
 from elaswave.engines.sharded.snapshots.split_state import split_state
 from elaswave.job import loop_of
 from elaswave.script.kept import Kept
@@ -71,8 +71,9 @@ def test_shards_take_one_launch_for_the_weights_and_one_for_the_state(count: int
 
         def digest_both():
             state = split_state(kept.states(), Degrees())
-            empty = {"step": 0, "cut": 0, "own_part": 0, "unsharded": None, "shards": {}, "frozen": {}}
-            ShardVersion(grid=Grid(), leaves=state.leaves, **empty).start_digest(0, pieces_of(state.tensors))
+            empty = {"step": 0, "layout_epoch": 0, "own_shard_id": 0, "common_state": None, "shards": {}, "frozen": {}}
+            snapshot = Snapshot(grid=Grid(), tensor_infos=state.tensor_infos, **empty)
+            snapshot.start_digest(0, local_shard_bytes(state.tensors))
             kept.start_digest()
 
         counts = calls_of(digest_both, monkeypatch)

@@ -16,7 +16,7 @@ from elaswave.core.joining import SoloClient
 from elaswave.job import loop_of
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.state.numerics import threads
-from elaswave.state.numerics.attention_overhead import CallCounter, describe_price
+from elaswave.state.numerics.attention_overhead import CallCounter, describe_overhead
 from elaswave.state.numerics.exemptions import exemptions
 
 DEVICE = torch.device("pretend", 0)
@@ -158,7 +158,7 @@ def test_a_slower_kernel_is_told_once_and_changes_no_bit(release, numerics, is_t
     assert torch.equal(weights, train(f"--training.numerics={numerics}", steps=16))
 
 
-def test_the_price_of_the_package_flash_attn_is_that_of_its_argument(kernels, monkeypatch):
+def test_the_overhead_of_the_package_flash_attn_is_that_of_its_argument(kernels, monkeypatch):
     def backward(query, starts, deterministic):
         kernels.now_s += len(query) * (3 if deterministic else 2)
         assert starts.tolist() == [0, 1]
@@ -174,10 +174,10 @@ def test_the_price_of_the_package_flash_attn_is_that_of_its_argument(kernels, mo
         for length in (1, 2, 3, 4, 4):
             torch.ops.flash_attn.backward(torch.ones(length, device=DEVICE), torch.arange(2).to(DEVICE), True)
         counter.stop()
-        assert counter.price() == pytest.approx((14, 0, 0))
+        assert counter.overhead() == pytest.approx((14, 0, 0))
 
 
-def test_masked_attention_is_priced_with_its_mask_and_no_package_is_advised(kernels, monkeypatch):
+def test_masked_attention_is_timed_with_its_mask_and_no_package_is_advised(kernels, monkeypatch):
     def forward(query, *_, **__):
         return query.clone(), *(query.new_zeros(1) for _ in range(3))
 
@@ -199,7 +199,7 @@ def test_masked_attention_is_priced_with_its_mask_and_no_package_is_advised(kern
     for mask in (padding, None, padding):
         efficient(x, x, x, mask).sum().backward()
     counter.stop()
-    line = describe_price(counter.price(), 16, "flash_attn_3")
+    line = describe_overhead(counter.overhead(), 16, "flash_attn_3")
     assert "by 50% of a step" in line
     assert "padded or packed batches, lose 8000 ms" in line
     assert "install" not in line

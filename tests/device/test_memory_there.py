@@ -20,7 +20,7 @@ from elaswave.errors import ConfigError
 from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.numerics.sums import Sums
-from elaswave.state.numerics.sums_by_dtype import NarrowSums, make_sums
+from elaswave.state.numerics.sums_by_dtype import HalfPrecisionSums, make_sums
 
 LAYERS = 64
 WIDTH = 1 << 14  # of each parameter
@@ -134,10 +134,10 @@ def test_weighted_gradients_of_mixed_dtypes_have_the_bits_of_the_cpu(numerics):
     with joined(numerics) as job:
         group = Alone(job.member.mesh)
         on_cpu = gradients_after_a_step(Sums, numerics, CPU, SimpleNamespace(size=1, rank=0), "at the end")
-        for kind in (Sums, NarrowSums):
+        for kind in (Sums, HalfPrecisionSums):
             for way in ("at the end", "overlapped", "audited"):
                 assert gradients_after_a_step(kind, numerics, DEVICE, group, way) == on_cpu, (kind, way)
-    assert isinstance(make_sums(numerics, [nn.Parameter(torch.ones(1, device=DEVICE).half())], [0]), NarrowSums)
+    assert isinstance(make_sums(numerics, [nn.Parameter(torch.ones(1, device=DEVICE).half())], [0]), HalfPrecisionSums)
 
 
 @pytest.mark.parametrize(

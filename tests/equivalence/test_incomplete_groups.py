@@ -69,7 +69,7 @@ def test_a_resumed_run_has_the_missing_shard_and_nothing_of_the_interrupted_step
 
 
 @pytest.mark.slow
-def test_a_repeated_step_advances_a_scheduler_once_although_it_is_not_kept(scheduled: str, job: TrainJob):
+def test_a_repeated_step_advances_a_scheduler_once_although_it_is_not_registered(scheduled: str, job: TrainJob):
     assert bits(job, start(job, 2, TP=2, SCHEDULED="unkept", KILLS="3:optimizer:0")) == scheduled
 
 
@@ -87,7 +87,7 @@ def test_a_job_that_is_stopped_while_it_waits_saves_its_last_step(healthy: str, 
 @slow
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("workers", [2, 4])
-def test_a_failure_behind_the_loop_costs_no_step(workers: int, healthy: str, job: TrainJob):
+def test_a_failure_after_the_loop_costs_no_step(workers: int, healthy: str, job: TrainJob):
     agent = start(job, workers, TP=2, KILLS="5:end:1")
     assert bits(job, agent) == healthy
     assert ("goes back to the checkpoint of step 5" in job.output(agent)) == (workers == 2)

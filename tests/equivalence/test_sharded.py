@@ -79,7 +79,7 @@ def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: Tr
 @pytest.mark.slow
 @pytest.mark.draw(1)
 @pytest.mark.parametrize(("what", "device"), [("simple", "pretend"), ("replicas", "cpu"), ("partners", "cpu")])
-def test_optimizers_of_whole_parameters_survive_failures_and_the_main_worker_stays_rank_0_of_torch(
+def test_optimizers_of_unsharded_parameters_survive_failures_and_the_main_worker_stays_rank_0_of_torch(
     what, device, job: TrainJob, tmp_path: Path
 ):
     """The script checks the rank in every step, also when the first one is back."""
@@ -139,7 +139,7 @@ def test_what_scripts_do_around_their_steps_survives_losses(workers, kills, devi
 
 
 @pytest.mark.slow
-def test_a_loss_behind_the_loop_that_ends_the_job_leaves_its_last_step(job: TrainJob, tmp_path: Path):
+def test_a_failure_after_the_loop_that_ends_the_job_leaves_its_last_step(job: TrainJob, tmp_path: Path):
     command = [HABITS, "changed", str(tmp_path)]
     agent = job.torchrun(3, command=command, environment={"KILLS": "gather:1"})
     assert job.ended(agent) != 0

@@ -103,7 +103,7 @@ def test_a_loss_at_any_moment_changes_no_bit(grid, settings, mishaps, node_size,
     assert violations(check(job.run_folder)) == []
 
 
-def test_collectives_of_a_model_parallel_group_stay_on_the_device_and_have_the_bits_of_the_links(job: TrainJob):
+def test_model_parallel_collectives_stay_on_the_device_and_match_the_built_in_transport(job: TrainJob):
     command = [str(ROOT / "tests/support/carried_collectives_script.py")]
     environment = {"GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0"}
     agent = job.torchrun(3, command=command, environment=pretended.environment() | environment)

@@ -97,7 +97,7 @@ def test_no_survivor_does_the_work_of_a_main_process_that_fails_outside_of_steps
     assert lines_of((tmp_path / "log").read_text()) == lines_of(healthy_log), output
 
 
-def test_a_resume_without_a_replay_counts_no_batch_behind_the_last_step_of_a_loop(healthy_log, tmp_path):
+def test_a_resume_without_a_replay_counts_no_batch_after_the_last_step_of_a_loop(healthy_log, tmp_path):
     run(tmp_path, script=WITH_LOG, workers=2, ELASWAVE_SETTINGS="--checkpoint.every_steps=3")
     (checkpoint,) = tmp_path.glob("runs/latest/checkpoints/step-*3")
     settings = {"ELASWAVE_SETTINGS": f"--checkpoint.resume={checkpoint}", "ELASWAVE_REPLAY_MODE": "2"}

@@ -39,7 +39,7 @@ def train(starter: Starter, folder: Path, kind: str, faults: str, die: str = "",
 
 
 @pytest.mark.slow
-def test_within_the_batches_and_behind_them(starter, tmp_path):
+def test_within_the_batches_and_after_them(starter, tmp_path):
     faults = fault([1], "forward", 4) + fault([2], "reduce", 7)
     assert train(starter, tmp_path, "plain", faults, die="update 6") == set()
 

@@ -96,7 +96,7 @@ def test_after_zero_2_the_main_worker_alone_merges_and_saves_the_model(warm: Sta
 @pytest.mark.slow
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("has_adapters", [False, True])
-def test_a_sharded_model_saves_itself_as_a_whole_one_does(has_adapters, warm: Starter, tmp_path: Path):
+def test_a_sharded_model_saves_itself_as_an_unsharded_one_does(has_adapters, warm: Starter, tmp_path: Path):
     arguments = {"lora": has_adapters, "max_grad_norm": 0, "optim": "adamw_torch", "max_steps": 2}
     train(warm, tmp_path / "whole", arguments, 1, EXPORTS="all")
     train(warm, tmp_path / "sharded", arguments | {"fsdp": True}, 3, "loss 2 main", EXPORTS="all")
@@ -166,7 +166,7 @@ def test_a_quantized_optimizer_survives_failures_and_resumes(package, optim, war
 
 
 @pytest.mark.slow
-def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Path):
+def test_kills_while_a_snapshot_is_copied_leave_each_step_logged_once(tmp_path: Path):
     arguments = {"fsdp": True, "max_steps": 9, "per_device_train_batch_size": 1, "logging_steps": 1, "save_steps": 9}
     arguments["eval_strategy"] = "no"
     with closing(starter(**pretended.environment())) as on_device:

@@ -9,7 +9,7 @@ from torch import nn
 
 from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.engines.loop.holders import Holders
+from elaswave.engines.loop.holders import OptimizerStateHolders
 from elaswave.run.events import Recorder
 
 SHAPES = ((3, 5), (7,), (4, 4), (1,), (20, 30), (30, 40), (2, 9))
@@ -28,7 +28,7 @@ class Trained:
                 carry=lambda group, groups, device, work: work(lambda group: group)
             )
             self.enter(me)
-            self.holders = Holders(self.workers, self.optimizer, copies=1)  # type: ignore[arg-type]
+            self.holders = OptimizerStateHolders(self.workers, self.optimizer, copies=1)  # type: ignore[arg-type]
 
     def enter(self, me: Rank) -> None:
         group = me.enter()

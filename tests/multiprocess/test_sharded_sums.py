@@ -11,7 +11,7 @@ from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
-from elaswave.engines.sharded.gradients.sharded_sums import Columns, ShardedSums
+from elaswave.engines.sharded.gradients.sharded_sums import ParamSlice, ShardedSums
 from elaswave.engines.sharded.grid import Grid
 
 WIDTH = 101
@@ -29,16 +29,16 @@ def enter_grid(me: Rank, grid):
     groups = {axis: GroupSpec(tuple(world.members[rank] for rank in ranks)) for axis, ranks in along.items()}
     me.mesh.regroup({"world": world.spec, **groups})
 
-    def carry(device, work, axis):
+    def run(device, work, axis):
         work(me.mesh.group(axis))
         return True
 
-    return world, carry
+    return world, run
 
 
 def sum_up(me: Rank, grid, faulty):
     """`faulty`: the rank of a worker that adds wrongly, and along which axis."""
-    world, carry = enter_grid(me, grid)
+    world, run = enter_grid(me, grid)
     sizes = []
     reduce_scatter = Group.reduce_scatter
 
@@ -49,9 +49,9 @@ def sum_up(me: Rank, grid, faulty):
 
     Group.reduce_scatter = watched
     parameter = torch.nn.Parameter(torch.zeros(WIDTH))
-    part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
-    sums = ShardedSums(Numerics.EXACT, [part], [0], carry, lambda: grid, lambda: 1.0, lambda: True, None)
-    sums._columns_of = lambda *_: [Columns(0, 0, WIDTH)]
+    fsdp_param = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
+    sums = ShardedSums(Numerics.EXACT, [fsdp_param], [0], run, lambda: grid, lambda: 1.0, lambda: True, None)
+    sums._param_slices_of = lambda *_: [ParamSlice(0, 0, WIDTH)]
     for batch in range(BATCHES):
         sums.add(None, gradients_of(me.rank, batch, grid))
     return sums._totals[0].tolist(), max(sizes), sums.reduce_audited(world, 1.0)
@@ -66,7 +66,7 @@ def run(grid, faulty=None):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("grid", [Grid(1, 3), Grid(2, 3), Grid(5, 2), Grid(3, 1), Grid(2, 2, 2)], ids=str)
-def test_every_replica_has_the_exact_sums_of_its_rows(grid):
+def test_every_replica_has_the_exact_sums_of_its_local_shard(grid):
     totals, largest_buffer, suspects = run(grid)
     for rank, total in enumerate(totals):
         peers = grid.ranks_along("replicas shards", rank)
@@ -78,15 +78,15 @@ def test_every_replica_has_the_exact_sums_of_its_rows(grid):
 
 def sum_both_ways(me: Rank, grid, dtype):
     """Batches have unequal weights. The first worker's last one counts as nothing, and has no numbers."""
-    _, carry = enter_grid(me, grid)
+    _, run = enter_grid(me, grid)
     parameters = [torch.nn.Parameter(torch.zeros(size)) for size in (40, 0, 50)]
-    parts = [SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter) for parameter in parameters]
+    fsdp_params = [SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter) for parameter in parameters]
     batches = [(gradients_of(me.rank, batch, grid), 1.0 + 0.3 * me.rank * batch) for batch in range(BATCHES)]
     batches.append((batches[0][0] * 3, 0.7) if me.rank else (torch.full((grid.shards, WIDTH), torch.nan), None))
     results = []
     for receiver_rounds in (False, True):
-        sums = ShardedSums(Numerics.EXACT, parts, [0, 0, -3], carry, lambda: grid, None, lambda: False, None)
-        sums._columns_of = lambda *_: [Columns(0, 0, 40), Columns(1, 40, 40), Columns(2, 51, WIDTH)]
+        sums = ShardedSums(Numerics.EXACT, fsdp_params, [0, 0, -3], run, lambda: grid, None, lambda: False, None)
+        sums._param_slices_of = lambda *_: [ParamSlice(0, 0, 40), ParamSlice(1, 40, 40), ParamSlice(2, 51, WIDTH)]
         sums._does_receiver_round = lambda _, answer=receiver_rounds: answer
         for gradients, weight in batches:
             sums._weight = lambda weight=weight: weight
@@ -121,11 +121,11 @@ def test_rounding_on_a_device_takes_no_more_operations_with_more_shards():
 
     def count_operations(shards):
         parameter = torch.nn.Parameter(torch.zeros(WIDTH))
-        part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
-        sums = ShardedSums(Numerics.EXACT, [part], [0], None, Grid, None, None, None)
+        fsdp_param = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
+        sums = ShardedSums(Numerics.EXACT, [fsdp_param], [0], None, Grid, None, None, None)
         sums._magnitudes = SimpleNamespace(add=lambda *_: None)
         with Counting() as counting:
-            sums._rounded(torch.empty(shards, WIDTH, device="meta"), [Columns(0, 0, WIDTH)], torch.int64, 0)
+            sums._to_fixed_point(torch.empty(shards, WIDTH, device="meta"), [ParamSlice(0, 0, WIDTH)], torch.int64, 0)
         return counting.count
 
     assert count_operations(1024) == count_operations(64)

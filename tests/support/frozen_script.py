@@ -91,7 +91,7 @@ def main():
                 sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
                 rows = loop_of(job).engine.shards
                 sys.stdout.write(f"in files {step.number} {len(rows.frozen)}\n")
-                sys.stdout.write(f"cut {step.number} {rows.committed().cut} for {len(rows.sharded_for)}\n")
+                sys.stdout.write(f"cut {step.number} {rows.committed().layout_epoch} for {len(rows.sharded_for)}\n")
                 if str(step.number) == os.environ.get("OVERWRITES_AT"):
                     overwrite(path)
             if str(step.number) == os.environ.get("COMPLETE_AT"):

@@ -45,7 +45,7 @@ NOW = SimpleNamespace(step=0, job=None)
 
 
 def reach(place):
-    if NOW.job is None or not NOW.job.member.engine.is_live:
+    if NOW.job is None or not NOW.job.member.engine.can_communicate:
         return
     kill = f"{NOW.step}:{place}:{NOW.job.rank}"
     if kill in os.environ.get("KILLS", "").split() and not (mark := FOLDER / f"killed-{kill}").exists():

@@ -9,12 +9,12 @@ import os
 import torch
 
 from elaswave.engines.sharded.snapshots.host_buffers import ShardMemory
-from elaswave.engines.sharded.snapshots.store import Snapshots
+from elaswave.engines.sharded.snapshots.store import SnapshotStore
 from elaswave.script.loop.membership.workers import ActiveWorkers
 
 SIZE = int(os.environ["NODE_SIZE"])
 
 ActiveWorkers.domains_of = lambda self, ids: tuple(str(self._member.view.rank_of(worker) // SIZE) for worker in ids)
-Snapshots.nodes = lambda self: self._workers.domains_of(self._workers.ids)
+SnapshotStore.nodes = lambda self: self._workers.domains_of(self._workers.ids)
 if SIZE == 1:
     ShardMemory.empty = lambda self, size, capacity: torch.empty(size, dtype=torch.uint8, pin_memory=size > 0)

@@ -51,7 +51,7 @@ def fill_device(job):
     import torch
 
     path = Path(os.environ["MARKS"], f"limit-{job.rank}")
-    if job.member.engine.is_live and not path.exists():
+    if job.member.engine.can_communicate and not path.exists():
         path.write_text(str(int(torch.accelerator.max_memory_allocated() / 0.95)))
     if path.exists():
         pretend.limit_memory(int(path.read_text()))

@@ -79,7 +79,7 @@ def train(job, model, optimizer):
         if step.number == int(os.environ.get("FULL_AT", "0")):
             fill_device(job)
         for x in step:
-            if engine.is_live:
+            if engine.can_communicate:
                 die("batch", step.number)
             loss = loss_of(model, x.to(job.device))
             assert engine.loop.replay.is_on or torch.isfinite(loss)
@@ -87,7 +87,7 @@ def train(job, model, optimizer):
             (loss * mean_norm * num_begun).backward()
         mean_norm = mean_norm + nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 1.0).full_tensor().cpu()
         optimizer.step()
-        if engine.is_live:
+        if engine.can_communicate:
             die("update", step.number)
         optimizer.zero_grad()
 

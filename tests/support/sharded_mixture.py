@@ -171,7 +171,7 @@ def reach(place):
         os.kill(os.getpid(), signal.SIGKILL)
     if is_due(f"{place}-flip"):
         for snapshot in engine.shards.snapshots.held().values():
-            snapshot.shards[snapshot.own_part][5] ^= 1
+            snapshot.shards[snapshot.own_shard_id][5] ^= 1
     if is_due(f"misses-{place}"):
         job.member.mesh.wait(lambda: False, what=lambda: "a loss", needs=lambda: engine.loop.workers.group.peers)
     for variable in ("FAILS_IN_NCCL", "HANGS_IN_NCCL"):  # see `gloo_for_nccl`
@@ -197,21 +197,21 @@ def meet_mishaps():
         return values
 
     ActiveWorkers.exchange = exchange_with_mishaps
-    before(recheck.Neighbours, "join_step", "gradients")
-    before(store.Snapshots, "_commit", "copied")
+    before(recheck.OptimizerRecheck, "join_step", "gradients")
+    before(store.SnapshotStore, "_commit", "copied")
     before(restoring.Restorer, "_fetch", "recovery")
 
 
 def spoil_buffers():
     """A buffer that is taken loses its content at once, and its worker may die then."""
-    empty = store.Snapshots.empty
+    empty = store.SnapshotStore.empty
 
     def spoiled(*arguments):
         shard = empty(*arguments).fill_(255)
         reach("overwriting")
         return shard
 
-    store.Snapshots.empty = spoiled
+    store.SnapshotStore.empty = spoiled
 
 
 meet_mishaps()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from elaswave.core.views import WorkerViews
 from elaswave.engines.sharded.snapshots import async_copy
-from elaswave.engines.sharded.snapshots.overlap import RunAhead
+from elaswave.engines.sharded.snapshots.overlap import SnapshotOverlap
 from elaswave.script.loop.membership.admission import Admission
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.inspection import Inspector
@@ -70,10 +70,10 @@ def before_exchange(_, activity, *__):
     reach(place if place == "boundary" else f"before-{place}")
 
 
-def note_pending(ahead, *_):
-    if ahead.pending is not None and "MARKS" in os.environ and engines[-1].loop.workers.is_first:
+def note_pending(overlap, *_):
+    if overlap.pending is not None and "MARKS" in os.environ and engines[-1].loop.workers.is_first:
         with Path(os.environ["MARKS"], "pending").open("a") as file:
-            file.write(f"{ahead.pending.number}\n")
+            file.write(f"{overlap.pending.number}\n")
 
 
 def have_all_happened():
@@ -99,7 +99,7 @@ if "BY_CLOCK" not in os.environ:
     hold_back(Admission, "are_all_ready", answer=False)
     hold_back(WorkerViews, "at_boundary", answer=None)
 async_copy.CHUNK_BYTES_MIN = int(os.environ.get("CHUNK_BYTES", "256"))
-around(RunAhead, "__init__", behind=lambda _, engine: engines.append(engine))
-around(RunAhead, "before_step", before=note_pending)
-around(async_copy.Transit, "queue", behind=lambda *_: reach("chunk"))
+around(SnapshotOverlap, "__init__", behind=lambda _, engine: engines.append(engine))
+around(SnapshotOverlap, "before_step", before=note_pending)
+around(async_copy.AsyncCopy, "queue", behind=lambda *_: reach("chunk"))
 around(ActiveWorkers, "exchange", before_exchange, lambda _, activity, *__: reach(f"behind-{place_of(activity)}"))

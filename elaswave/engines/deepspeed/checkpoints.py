@@ -18,7 +18,7 @@ from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, f
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.deepspeed.state import (
-    KeptLayout,
+    LayoutSnapshots,
     copy_into_engine,
     layout_from,
     parameters_of,
@@ -50,7 +50,7 @@ def check_folder(config: Config, run_folder: Path | None) -> None:
 
 
 def find_origin(member: Member, engine: Any) -> str | None:
-    """Return the checkpoint that the job starts from, if any. Collective: all members get the same one."""
+    """Return the checkpoint that the job starts from, if any. Collective: all workers get the same one."""
     member.folder_trial.run(member.world(), writes=True)
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     config = member.config
@@ -88,22 +88,22 @@ def _shapes_in(folder: Path) -> dict[str, tuple[int, ...]]:
     return {name: tuple(shape) for group in groups for name, shape in group.items()}
 
 
-def save(member: Member, engine: Any, kept: KeptLayout) -> None:
-    """Write the state after the committed step; every member calls it.
+def save(member: Member, engine: Any, snapshots: LayoutSnapshots) -> None:
+    """Write the state after the committed step; every worker calls it.
 
-    The format has whole parameters in its files, so the members exchange their shards first, and wait for each other.
+    The format has whole parameters in its files, so the workers exchange their shards first, and wait for each other.
     If one is lost, the unfinished checkpoint is ignored, and the next step is saved.
     """
     started_s = SYSTEM.monotonic()
     group = member.world()
     step = member.step
     parameters = parameters_of(engine.optimizer)
-    by_parameter = _layout_by_parameter(kept.layout, parameters, group.size)
+    by_parameter = _layout_by_parameter(snapshots.layout, parameters, group.size)
     ranges = by_parameter.ranges(group.rank)
-    block = TensorBlock(kept.own_shard.building.kinds, count(ranges))
-    plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
+    block = TensorBlock(snapshots.own_shard.building.kinds, count(ranges))
+    plan = route(snapshots.layout, by_parameter, [(worker,) for worker in group.members], group.members)
     target = Part(ranges=ranges, tensors=block.tensors)
-    Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()
+    Remap(group, plan, {snapshots.rank: snapshots.part(snapshots.rank, step)}, target).start().finish()
     checkpoints = member.checkpoints
     parent = checkpoints.path_of(step).parent
     # Rank 0 chooses the temporary folder's name for all.
@@ -117,8 +117,8 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     if group.rank == 0 and None not in written:
 
         def complete(_: Path) -> Outcome:
-            storage.await_files(unfinished, {name: size for of_member in written for name, size in of_member.items()})
-            return _write_common_state(unfinished, parameters, engine, kept.scalars[step], step)
+            storage.await_files(unfinished, {name: size for rank_sizes in written for name, size in rank_sizes.items()})
+            return _write_common_state(unfinished, parameters, engine, snapshots.scalars[step], step)
 
         checkpoints.write(step, complete, SYSTEM.monotonic() - started_s)
     checkpoints.finish_saves(group, member.config.elasticity.collective_timeout_s / 2)
@@ -144,7 +144,7 @@ def _write_common_state(
 def _write_parameters(
     folder: Path, parameters: Parameters, ranges: Sequence[Range], source: TensorBlock, step: int
 ) -> dict[str, int]:
-    """Write this member's parameters into a universal checkpoint, and return the size of each file by its name.
+    """Write this worker's parameters into a universal checkpoint, and return the size of each file by its name.
 
     They are the parameters that begin in one of the `ranges`; `source` has all their elements, one after another.
     """
@@ -160,12 +160,12 @@ def _write_parameters(
 
 
 def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
-    """Load this member's part of the newest complete checkpoint, and return its step; every member calls it.
+    """Load this worker's part of the newest complete checkpoint, and return its step; every worker calls it.
 
     The path is that of a checkpoint, universal or native; of a folder of checkpoints; or of a run.
     """
     by_step = {}
-    native = find_undamaged(group, partial(folders.newest_by_pointer, path, LATEST_FILE, _is_whole))
+    native = find_undamaged(group, partial(folders.newest_by_pointer, path, LATEST_FILE, _is_complete))
     universal = find_undamaged(group, partial(export.newest, path))
     for is_native, folder in ((True, native), (False, universal)):
         if folder is not None:
@@ -177,12 +177,12 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     if len({row[0] for row in gather_rows(group, [step])}) > 1:
         raise ConfigError(RESUME_SETTING, path, "is not the same on all hosts; use storage that they share")
     is_native, folder, model_states = by_step[step]
-    zero = engine.optimizer
+    zero_optimizer = engine.optimizer
     read = _read_native if is_native else _read_universal
-    block, scalars = read(folder, zero, layout, group.rank, step)
-    copy_into_engine(zero, layout, group.rank, block)
-    set_scalars(zero, scalars)
-    zero.update_lp_params()
+    block, scalars = read(folder, zero_optimizer, layout, group.rank, step)
+    copy_into_engine(zero_optimizer, layout, group.rank, block)
+    set_scalars(zero_optimizer, scalars)
+    zero_optimizer.update_lp_params()
     with torch.no_grad():
         for name, buffer in engine.module.named_buffers():
             if name in model_states["module"]:
@@ -195,10 +195,10 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
 
 
 def _read_universal(
-    folder: Path, zero: Any, layout: Layout, rank: int, step: int
+    folder: Path, zero_optimizer: Any, layout: Layout, rank: int, step: int
 ) -> tuple[TensorBlock, list[dict[str, Any]]]:
     """Read a rank's part of the state, and the scalars of each parameter group, from a universal checkpoint."""
-    parameters = parameters_of(zero)
+    parameters = parameters_of(zero_optimizer)
     kinds = {MASTER: torch.float32} | dict.fromkeys(export.kinds_of(folder, parameters[0][0]), torch.float32)
     target = TensorBlock(kinds, count(layout.ranges(rank)))
     spans = [(name, start, start + math.prod(shape)) for name, shape, start in parameters]
@@ -208,7 +208,7 @@ def _read_universal(
 
 
 def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int) -> Layout:
-    """Return a layout of `size` about equal shards that splits no parameter, so that one member can write each."""
+    """Return a layout of `size` about equal shards that splits no parameter, so that one worker can write each."""
     ranges: list[list[Range]] = [[] for _ in range(size)]
     total = sum(math.prod(shape) for _, shape, _ in parameters)
     before = 0
@@ -231,7 +231,7 @@ RANK_FILES = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{
 
 
 def _read_native(
-    folder: Path, zero: Any, layout: Layout, rank: int, step: int
+    folder: Path, zero_optimizer: Any, layout: Layout, rank: int, step: int
 ) -> tuple[TensorBlock, list[dict[str, Any]]]:
     """Read a rank's part of the state, and the scalars of each parameter group, from a native checkpoint.
 
@@ -280,7 +280,7 @@ def _native_scalars(rank_state: Mapping[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
-def _is_whole(folder: Path) -> bool:
+def _is_complete(folder: Path) -> bool:
     """Return whether all ranks have completed their files, all after the same step: folder names may be reused."""
     if not is_whole_archive(folder / MODEL_FILE) or not all(map(is_whole_archive, _rank_files(folder))):
         return False

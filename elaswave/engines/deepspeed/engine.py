@@ -40,6 +40,7 @@ class EngineProxy:
     """Forwards everything to the current real engine, and is used like that: called, with `backward` and `step`."""
 
     def __init__(self, seed: int, training: "Training") -> None:
+        """Create the proxy without a DeepSpeed engine; `set_real` gives it one after each rebuild."""
         self._seed = seed
         self._training = training
         self.real: Any = None
@@ -214,7 +215,7 @@ def device_type_for(wanted: str) -> str:
 
 
 def connect(mesh: Mesh, rank: int, size: int, device: torch.device) -> None:
-    """Make the group of all members torch's default process group, and let DeepSpeed use it."""
+    """Make the group of all workers torch's default process group, and let DeepSpeed use it."""
     global _mesh
     disconnect()
     deepspeed = import_deepspeed()
@@ -250,7 +251,7 @@ def disconnect() -> None:
 
 
 def _make_process_group(options: Any, _: Any) -> AnyDeviceProcessGroup:
-    """Make a process group when torch asks this backend for one: of all members, or of this worker alone."""
+    """Make a process group when torch asks this backend for one: of all workers, or of this worker alone."""
     assert _mesh is not None
     size = options.group_size
     num_members = _mesh.group(WORLD).size

@@ -62,8 +62,8 @@ def _parse_json(text: str) -> Any:
 def _without_repeated_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     """Return the pairs as a dict; raise ValueError if a key is repeated, as DeepSpeed does."""
     names = [name for name, _ in pairs]
-    if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise ValueError(f"key {twice[0]!r} comes twice; keep one")
+    if repeated := sorted({name for name in names if names.count(name) > 1}):
+        raise ValueError(f"key {repeated[0]!r} comes twice; keep one")
     return dict(pairs)
 
 
@@ -289,6 +289,7 @@ def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
 
 
 def _scheduler_overrides(block: Mapping[str, Any]) -> Overrides:
+    """Translate DeepSpeed's `scheduler` block into `--optimizer.scheduler*` overrides of ElasWave's config."""
     kind = str(block.get("type", ""))
     if not kind.isidentifier():
         raise ConfigError("scheduler.type", kind, "name a scheduler of DeepSpeed, such as WarmupLR")

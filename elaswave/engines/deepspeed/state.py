@@ -21,22 +21,24 @@ from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.snapshots import Pool, ShardCopy
 
-# `zero` is always DeepSpeed's ZeRO optimizer. It concatenates the parameters of a group, pads them, and splits them
-# into equal parts, one per rank.
+# `zero_optimizer` is always DeepSpeed's ZeRO optimizer. It concatenates the parameters of a group, pads them, and
+# splits them into equal parts, one per rank.
 
 
-def layout_of(zero: Any, num_ranks: int) -> Layout:
+def layout_of(zero_optimizer: Any, num_ranks: int) -> Layout:
     """Return the layout that says which rank owns which elements of a ZeRO optimizer.
 
     Its units are the parameter groups, without the padding at their ends.
     """
     sizes = [
         offsets[-1] + shapes[-1].numel()
-        for offsets, shapes in zip(zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True)
+        for offsets, shapes in zip(
+            zero_optimizer.round_robin_bit16_offsets, zero_optimizer.round_robin_bit16_meta, strict=True
+        )
     ]
     shards: list[list[tuple[int, int]]] = [[] for _ in range(num_ranks)]
     start = 0
-    for size, partition_size in zip(sizes, zero.partition_size, strict=True):
+    for size, partition_size in zip(sizes, zero_optimizer.partition_size, strict=True):
         for rank, ranges in enumerate(shards):
             first = min(rank * partition_size, size)
             last = min((rank + 1) * partition_size, size)
@@ -58,70 +60,73 @@ def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[in
     )
 
 
-def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
+def parameters_of(zero_optimizer: Any) -> list[tuple[str, tuple[int, ...], int]]:
     """Return the name, shape and first element of every parameter, in the flat order of `layout_of`."""
     parameters = []
     start = 0
     for group, offsets, shapes in zip(
-        zero.round_robin_bit16_groups, zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True
+        zero_optimizer.round_robin_bit16_groups,
+        zero_optimizer.round_robin_bit16_offsets,
+        zero_optimizer.round_robin_bit16_meta,
+        strict=True,
     ):
         for parameter, offset, meta in zip(group, offsets, shapes, strict=True):
-            parameters.append((zero.param_names[parameter], tuple(meta.shape), start + offset))
+            parameters.append((zero_optimizer.param_names[parameter], tuple(meta.shape), start + offset))
         start += offsets[-1] + shapes[-1].numel()
     return parameters
 
 
-def kinds_of(zero: Any) -> dict[str, torch.dtype]:
+def state_dtypes_of(zero_optimizer: Any) -> dict[str, torch.dtype]:
     """Return the dtypes of all state that is kept per element, the weights first.
 
     Before the first step there are only the weights.
     """
-    master = zero.single_partition_of_fp32_groups[0]
+    master = zero_optimizer.single_partition_of_fp32_groups[0]
     kinds = {MASTER: master.dtype}
-    for name, value in _optimizer_state(zero, 0).items():
+    for name, value in _optimizer_state(zero_optimizer, 0).items():
         if isinstance(value, torch.Tensor) and value.shape == master.shape:
             kinds[name] = value.dtype
         elif isinstance(value, torch.Tensor) and value.dim():
             why = f"its state {name!r} is neither one number nor one per element; use an elementwise optimizer"
-            raise ConfigError("optimizer.type", type(zero.optimizer).__name__, why)
+            raise ConfigError("optimizer.type", type(zero_optimizer.optimizer).__name__, why)
     return kinds
 
 
-def copy_from_engine(zero: Any, layout: Layout, rank: int, target: TensorBlock) -> None:
-    """Copy a rank's master weights and optimizer state from DeepSpeed's optimizer `zero` into `target`.
+def copy_from_engine(zero_optimizer: Any, layout: Layout, rank: int, target: TensorBlock) -> None:
+    """Copy a rank's master weights and optimizer state from DeepSpeed's optimizer `zero_optimizer` into `target`.
 
-    `target` has a flat tensor for each entry of `kinds_of`.
+    `target` has a flat tensor for each entry of `state_dtypes_of`.
     """
-    weights = zero.single_partition_of_fp32_groups
+    weights = zero_optimizer.single_partition_of_fp32_groups
     for group, first, last in _group_spans(layout, rank):
         for name, tensor in target.tensors.items():
-            source = weights[group] if name == MASTER else _optimizer_state(zero, group)[name]
+            source = weights[group] if name == MASTER else _optimizer_state(zero_optimizer, group)[name]
             tensor[first:last].copy_(source.detach()[: last - first])
 
 
-def copy_into_engine(zero: Any, layout: Layout, rank: int, source: TensorBlock) -> None:
+def copy_into_engine(zero_optimizer: Any, layout: Layout, rank: int, source: TensorBlock) -> None:
     """Copy a rank's part of the state from a block into the engine, creating missing optimizer state.
 
     This is the inverse of `copy_from_engine`. The weights must be gathered afterwards.
     """
     with torch.no_grad():
         for group, first, last in _group_spans(layout, rank):
-            weights = zero.single_partition_of_fp32_groups[group]
+            weights = zero_optimizer.single_partition_of_fp32_groups[group]
             for name, values in source.tensors.items():
                 if name == MASTER:
                     tensor = weights
                 else:
                     zeros = torch.zeros_like(weights, dtype=values.dtype)
-                    tensor = _optimizer_state(zero, group).setdefault(name, zeros)
+                    tensor = _optimizer_state(zero_optimizer, group).setdefault(name, zeros)
                 tensor[: last - first].copy_(values[first:last])
 
 
-def scalars_of(zero: Any) -> list[dict[str, Any]]:
+def scalars_of(zero_optimizer: Any) -> list[dict[str, Any]]:
     """Return the settings and the scalar state of each parameter group as JSON values; they are equal on all ranks."""
     by_group = []
-    for number, group in enumerate(zero.optimizer.param_groups):
+    for number, group in enumerate(zero_optimizer.optimizer.param_groups):
         settings = {name: value for name, value in group.items() if _is_json(value)}
-        by_group.append({"settings": settings, "state": scalar_state(_optimizer_state(zero, number))})
+        by_group.append({"settings": settings, "state": scalar_state(_optimizer_state(zero_optimizer, number))})
     return by_group
 
 
@@ -134,9 +139,9 @@ def scalar_state(state: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def set_scalars(zero: Any, scalars: Sequence[Mapping[str, Any]]) -> None:
+def set_scalars(zero_optimizer: Any, scalars: Sequence[Mapping[str, Any]]) -> None:
     """Restore each parameter group's settings and step counters in the optimizer; the inverse of `scalars_of`."""
-    for number, (group, stored) in enumerate(zip(zero.optimizer.param_groups, scalars, strict=True)):
+    for number, (group, stored) in enumerate(zip(zero_optimizer.optimizer.param_groups, scalars, strict=True)):
         for name, value in stored["settings"].items():
             group[name] = tuple(value) if isinstance(group.get(name), tuple) else value
         for name, value in stored["state"].items():
@@ -145,24 +150,24 @@ def set_scalars(zero: Any, scalars: Sequence[Mapping[str, Any]]) -> None:
                 is_on_device = group.get("fused") or group.get("capturable")  # as torch places its counters
                 device = group["params"][0].device if is_on_device else None
                 value = torch.tensor(item, dtype=getattr(torch, dtype), device=device)
-            _optimizer_state(zero, number)[name] = value
+            _optimizer_state(zero_optimizer, number)[name] = value
 
 
 def _group_spans(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
     """Return (group number, start, stop in the shard) for each parameter group of which a rank owns a part."""
-    stretches = []
+    spans = []
     local = 0
     ends = [sum(layout.unit_sizes[: number + 1]) for number in range(len(layout.unit_sizes))]
     for start, stop in layout.ranges(rank):
         group = next(number for number, end in enumerate(ends) if start < end)
-        stretches.append((group, local, local + stop - start))
+        spans.append((group, local, local + stop - start))
         local += stop - start
-    return stretches
+    return spans
 
 
-def _optimizer_state(zero: Any, group: int) -> dict[str, Any]:
+def _optimizer_state(zero_optimizer: Any, group: int) -> dict[str, Any]:
     """Return the inner optimizer's state for this rank's flat partition of a parameter group."""
-    return zero.optimizer.state[zero.single_partition_of_fp32_groups[group]]
+    return zero_optimizer.optimizer.state[zero_optimizer.single_partition_of_fp32_groups[group]]
 
 
 def _is_json(value: Any) -> bool:
@@ -173,13 +178,13 @@ def _is_json(value: Any) -> bool:
 
 
 @dataclass(slots=True, kw_only=True)
-class KeptLayout:
-    """The last two versions of this member's part of the state in one layout, and copies of others' parts.
+class LayoutSnapshots:
+    """The last two versions of this worker's part of the state in one layout, and copies of others' parts.
 
     Attributes:
         epoch: the number of the view that the layout was made for.
-        scalars: by version, the state that is not per element, as JSON values; equal on all members.
-        digests: by version, the digest of the whole state; missing if a failure came before all members had sent their
+        scalars: by version, the state that is not per element, as JSON values; equal on all workers.
+        digests: by version, the digest of the whole state; missing if a failure came before all workers had sent their
             part.
     """
 
@@ -207,12 +212,12 @@ class KeptLayout:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewestState:
-    """The newest state that the members have together.
+    """The newest state that the workers have together.
 
     Attributes:
         epoch: the epoch of the layout that has this version.
         holders: per shard of that layout, the workers that have it; owners first.
-        digest: the digest of the whole state; None when no member knows it.
+        digest: the digest of the whole state; None when no worker knows it.
     """
 
     version: int
@@ -224,29 +229,31 @@ class NewestState:
     digest: int | None
 
 
-def find_newest_state(kept: Sequence[KeptLayout], group: Group, has_begun: bool) -> NewestState | None:
-    """Find the newest step of which the members together have every shard, to restore it. Collective.
+def find_newest_state(snapshots: Sequence[LayoutSnapshots], group: Group, has_begun: bool) -> NewestState | None:
+    """Find the newest step of which the workers together have every shard, to restore it. Collective.
 
-    Returns None if the training has not begun on any member; if it has and shards are lost, raises Unrecoverable.
+    Returns None if the training has not begun on any worker; if it has and shards are lost, raises Unrecoverable.
 
     Args:
-        kept: this worker's shards and snapshots, in each layout that it still has.
+        snapshots: this worker's shards and snapshots, in each layout that it still has.
         has_begun: whether this worker knows that the job has had a state.
     """
-    rows = gather_json(group, [has_begun, [asdict(offer) for kept_layout in kept for offer in kept_layout.offers()]])
+    offers_by_rank = gather_json(
+        group, [has_begun, [asdict(offer) for layout_snapshots in snapshots for offer in layout_snapshots.offers()]]
+    )
     offers = {
         worker: [snapshot_ring.ShardOffer(**fields) for fields in offered]
-        for worker, (_, offered) in zip(group.members, rows, strict=True)
+        for worker, (_, offered) in zip(group.members, offers_by_rank, strict=True)
     }
     decision = snapshot_ring.choose(offers)
     if isinstance(decision, snapshot_ring.LostState):
-        if not any(member_has_begun for member_has_begun, _ in rows):
+        if not any(member_has_begun for member_has_begun, _ in offers_by_rank):
             return None
         raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no surviving worker has them")
-    own_layout = next((candidate for candidate in kept if candidate.epoch == decision.layout_epoch), None)
+    own_layout = next((candidate for candidate in snapshots if candidate.epoch == decision.layout_epoch), None)
     reports = gather_json(group, None if own_layout is None else _describe_version(own_layout, decision.version))
-    first = next(row for row in reports if row is not None)
-    digests = [row["digest"] for row in reports if row is not None and row["digest"] is not None]
+    first = next(report for report in reports if report is not None)
+    digests = [report["digest"] for report in reports if report is not None and report["digest"] is not None]
     layout = own_layout.layout if own_layout is not None else layout_from(*first["layout"])
     return NewestState(
         version=decision.version,
@@ -259,13 +266,15 @@ def find_newest_state(kept: Sequence[KeptLayout], group: Group, has_begun: bool)
     )
 
 
-def fetch_shard(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, group: Group) -> ShardSlot:
-    """Fill this member's part of a new layout with the version that `find_newest_state` found; every member calls it.
+def fetch_shard(
+    newest: NewestState, snapshots: Sequence[LayoutSnapshots], new: LayoutSnapshots, group: Group
+) -> ShardSlot:
+    """Fill this worker's part of a new layout with the version that `find_newest_state` found; every worker calls it.
 
-    If a member is lost meanwhile, the kept state is unchanged.
+    If a worker is lost meanwhile, the snapshots are unchanged.
     """
     plan = route(newest.layout, new.layout, newest.holders, group.members)
-    old = next((candidate for candidate in kept if candidate.epoch == newest.epoch), None)
+    old = next((candidate for candidate in snapshots if candidate.epoch == newest.epoch), None)
     sources = {}
     if old is not None:
         shards = {offer.shard for offer in old.offers() if offer.version == newest.version}
@@ -284,15 +293,17 @@ def fetch_shard(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout
     return slot
 
 
-def _describe_version(kept: KeptLayout, version: int) -> dict[str, Any] | None:
-    """Describe a kept step in JSON values, so that members without this layout can restore it; None if unknown."""
-    if version not in kept.scalars:
+def _describe_version(snapshots: LayoutSnapshots, version: int) -> dict[str, Any] | None:
+    """Describe a snapshot in JSON values, so that workers without this layout can restore it; None if unknown."""
+    if version not in snapshots.scalars:
         return None
     return {
-        "layout": [kept.layout.unit_sizes, kept.layout.shards],
-        "kinds": [[name, str(dtype).removeprefix("torch.")] for name, dtype in kept.own_shard.building.kinds.items()],
-        "numbers": kept.scalars[version],
-        "digest": None if version not in kept.digests else str(kept.digests[version]),
+        "layout": [snapshots.layout.unit_sizes, snapshots.layout.shards],
+        "kinds": [
+            [name, str(dtype).removeprefix("torch.")] for name, dtype in snapshots.own_shard.building.kinds.items()
+        ],
+        "numbers": snapshots.scalars[version],
+        "digest": None if version not in snapshots.digests else str(snapshots.digests[version]),
     }
 
 
@@ -303,9 +314,10 @@ class EngineState:
     """The last two versions of this worker's part of the state, copies of others' parts, and state that all share."""
 
     def __init__(self, engine: EngineProxy, copies: int) -> None:
+        """Begin without snapshots of the ZeRO state; `copies` is the number of peers that back up each shard."""
         self._engine = engine
         self._num_copies = copies
-        self.layouts: list[KeptLayout] = []  # the newest layout first
+        self.layouts: list[LayoutSnapshots] = []  # the newest layout first
         self._buffers: dict[int, list[torch.Tensor]] = {}  # the model's buffers, by step
 
     def wait_for_copies(self) -> None:
@@ -314,51 +326,51 @@ class EngineState:
             self.layouts[0].pool.finish()
 
     def stop_transfers(self) -> None:
-        """Stop waiting for snapshots after a member has failed; those that have arrived count."""
-        for kept in self.layouts:
-            kept.pool.stop_transfer()
+        """Stop waiting for snapshots after a worker has failed; those that have arrived count."""
+        for snapshots in self.layouts:
+            snapshots.pool.stop_transfer()
 
     def commit(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
-        """Copy the engine's state after a step, and return its digest; the step is then committed on all members.
+        """Copy the engine's state after a step, and return its digest; the step is then committed on all workers.
 
-        If a member is lost meanwhile, `restore` finds out whether the step counts.
+        If a worker is lost meanwhile, `restore` finds out whether the step counts.
         """
-        zero = self._engine.zero
+        zero_optimizer = self._engine.zero
         if not self.layouts:
-            self.layouts = [self._new_layout(kinds_of(zero), view, group)]
-        kept = self.layouts[0]
-        slot = kept.own_shard.building
+            self.layouts = [self._new_layout(state_dtypes_of(zero_optimizer), view, group)]
+        snapshots = self.layouts[0]
+        slot = snapshots.own_shard.building
         slot.version = None  # invalid while it is overwritten
-        copy_from_engine(zero, kept.layout, kept.rank, slot)
+        copy_from_engine(zero_optimizer, snapshots.layout, snapshots.rank, slot)
         self._engine.real.global_samples = samples
-        kept.scalars[step] = {"loss": loss, **self._scalars()}
-        kept.own_shard.accept(step, {})
+        snapshots.scalars[step] = {"loss": loss, **self._scalars()}
+        snapshots.own_shard.accept(step, {})
         self._buffers[step] = self._copy_buffers()
-        rows = gather_rows(group, [signed(kept.own_digest(slot))])
-        kept.digests[step] = combine(unsigned(row[0]) for row in rows)
-        for stored in (kept.scalars, kept.digests, self._buffers):
+        rows = gather_rows(group, [signed(snapshots.own_digest(slot))])
+        snapshots.digests[step] = combine(unsigned(row[0]) for row in rows)
+        for stored in (snapshots.scalars, snapshots.digests, self._buffers):
             stored.pop(step - 2, None)  # only the last two steps are kept
-        return kept.digests[step]
+        return snapshots.digests[step]
 
     def send_copies(self, step: int) -> None:
         """Start to send this worker's part to its holders, during the next step."""
-        kept = self.layouts[0]
-        kept.pool.start_state(kept.own_shard.state(step))
+        snapshots = self.layouts[0]
+        snapshots.pool.start_state(snapshots.own_shard.state(step))
 
     def restore(self, view: View, group: Group, *, has_begun: bool) -> StepResult | None:
-        """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
+        """Restore the newest complete state into a new engine; every worker calls it. None when there is no state yet.
 
-        The result is that state's step, without its duration. If another member is lost meanwhile, the kept state is
+        The result is that state's step, without its duration. If another worker is lost meanwhile, the snapshots are
         unchanged.
         """
         newest = find_newest_state(self.layouts, group, bool(self.layouts) or has_begun)
         if newest is None:
             return None
-        zero = self._engine.zero
+        zero_optimizer = self._engine.zero
         new = self._new_layout(newest.kinds, view, group)
         slot = fetch_shard(newest, self.layouts, new, group)
-        copy_into_engine(zero, new.layout, new.rank, slot)
-        zero.update_lp_params()
+        copy_into_engine(zero_optimizer, new.layout, new.rank, slot)
+        zero_optimizer.update_lp_params()
         self._restore_buffers(newest, group)
         self._set_scalars(newest.scalars)
         older = {version: buffers for version, buffers in self._buffers.items() if version < newest.version}
@@ -374,8 +386,8 @@ class EngineState:
             digest=new.digests[newest.version],
         )
 
-    def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
-        """Allocate this worker's shard and snapshots for the members of a view; `kinds` is as from `kinds_of`."""
+    def _new_layout(self, kinds: Any, view: View, group: Group) -> LayoutSnapshots:
+        """Allocate this worker's shard and snapshots for a membership view; `kinds` is as from `state_dtypes_of`."""
         layout = layout_of(self._engine.zero, group.size)
 
         def make_copy(shard: int) -> ShardCopy:
@@ -383,7 +395,9 @@ class EngineState:
 
         holders = snapshot_ring.holders(failure_domains(view.members), self._num_copies)
         pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
-        return KeptLayout(layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool)
+        return LayoutSnapshots(
+            layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool
+        )
 
     def _scalars(self) -> dict[str, Any]:
         """Return the unsharded state that a rebuilt engine needs: group settings, counters and the scheduler."""
@@ -395,6 +409,7 @@ class EngineState:
         }
 
     def _set_scalars(self, scalars: Any) -> None:
+        """Restore the param groups' settings, the step counters and the scheduler in a rebuilt DeepSpeed engine."""
         real = self._engine.real
         set_scalars(real.optimizer, scalars["groups"])
         for name, value in zip(COUNTERS, scalars["counters"], strict=True):
@@ -406,7 +421,7 @@ class EngineState:
         return [buffer.clone() for buffer in self._engine.real.module.buffers()]
 
     def _restore_buffers(self, newest: NewestState, group: Group) -> None:
-        """Give all members the model's buffers of the restored step, from the first worker that has shard 0."""
+        """Give all workers the model's buffers of the restored step, from the first worker that has shard 0."""
         source = group.members.index(newest.holders[0][0])
         stored = self._buffers.get(newest.version, [])
         for number, buffer in enumerate(self._engine.real.module.buffers()):

@@ -1,7 +1,7 @@
 """The engine that trains a stock DeepSpeed engine.
 
-Every step copies the sharded state to neighbours (`state.py`). After a loss the survivors link up in place, build a new
-DeepSpeed engine for their number, restore the state, and repeat the interrupted step.
+Every step copies the sharded state to neighbours (`state.py`). After a failure the survivors form a new process group,
+build a new DeepSpeed engine for their number, restore the state, and repeat the interrupted step.
 """
 
 import json
@@ -34,9 +34,10 @@ from elaswave.state.zero.snapshot_ring import with_owners
 
 
 class EngineSpeeds(Speeds):
-    """The members' measured speeds; a DeepSpeed engine counts as a model of one layer."""
+    """The workers' measured speeds; a DeepSpeed engine counts as a model of one layer."""
 
     def __init__(self, config: Config) -> None:
+        """Begin to measure the time of this worker's micro-batches, by which stragglers are detected."""
         super().__init__(config)
         self.set_profile(SINGLE_LAYER)
         self._computing_s = 0.0
@@ -56,7 +57,7 @@ class EngineSpeeds(Speeds):
         return [*speeds.spares_report(member, step), *times]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
-        """Merge the times that all members reported with a step (`rows`, by rank), to detect stragglers.
+        """Merge the times that all workers reported with a step (`rows`, by rank), to detect stragglers.
 
         A row is a `report`: figures about spares, then nanoseconds of computing and the number of micro-batches.
         """
@@ -70,7 +71,7 @@ class EngineSpeeds(Speeds):
         self.add_reports(member, step, [row[: speeds.SPARES_WORDS] for row in rows], reports)
 
     def worker_to_relieve(self, member: Member, batch: Batch) -> str | None:
-        """Return the worker id of the straggler that a standby replaces now, if any; the same on every member."""
+        """Return the worker id of the straggler that a standby replaces now, if any; the same on every worker."""
         members = member.world().members
         if self.standby is None:
             return None
@@ -94,6 +95,7 @@ class Training(Engine):
     """Trains an engine of DeepSpeed, which is built again for every number of ranks, with its state restored."""
 
     def __init__(self, member: Member, settings: Mapping[str, Any], build: Build) -> None:
+        """Prepare an elastic DeepSpeed training; `build` is first called when the workers have met."""
         config = member.config
         self.member = member
         member.checkpoints.format = checkpoints.UNIVERSAL
@@ -105,14 +107,14 @@ class Training(Engine):
         self.batch: Batch | None = None
         self._tried_saving_step = 0  # the last step that was saved, or whose save has failed
         self._voted_epoch = 0  # the view in which the last step was computed
-        self._voted_share: list[int] = []  # this worker's micro-batches in that step
+        self._voted_micro_batches: list[int] = []  # this worker's micro-batches in that step
         self._step_began_s = 0.0
         self._micro_batch_began_s = 0.0
         self._loss = 0.0
         self._speed_reports: list[Sequence[int]] = []
 
     @property
-    def _known_batch(self) -> Batch:
+    def _global_batch(self) -> Batch:
         assert self.batch is not None, "the first recovery chooses it"
         return self.batch
 
@@ -132,13 +134,13 @@ class Training(Engine):
     # -- called by the engine during a step --------------------------------------------------------------------
 
     def offer_micro_batches(self) -> Iterator[int]:
-        """Yield this worker's micro-batches of the next step; lost members are detected in between."""
+        """Yield this worker's micro-batches of the next step; lost workers are detected in between."""
         group = self.member.world()
         clock = self.member.recorder.clock
         self._step_began_s = clock.monotonic()
-        share = self._known_batch.share(group.rank, group.size)
+        share = self._global_batch.share(group.rank, group.size)
         step = self.member.step + 1
-        for number in self.engine.offer_micro_batches(step, share, self._known_batch.num_micro_batches, group.size):
+        for number in self.engine.offer_micro_batches(step, share, self._global_batch.num_micro_batches, group.size):
             self.member.mesh.poll()
             self.member.part_fields = {"micro_batch": number}
             self.member.reach(StepPart.FORWARD)
@@ -167,33 +169,33 @@ class Training(Engine):
         step = member.step + 1
         member.mesh.poll()
         self.state.wait_for_copies()
-        share = list(self._known_batch.share(group.rank, group.size))
+        share = list(self._global_batch.share(group.rank, group.size))
         self._voted_epoch = member.entered_epoch
-        self._voted_share = share
+        self._voted_micro_batches = share
         gradients = [(number, 0, 1) for number in share]  # layers 0 to 1: the model counts as one layer
         member.recorder.emit(Ballot, step=step, epoch=member.entered_epoch, losses=share, gradients=gradients)
         member.reach(StepPart.VOTE)
         (loss_bits,) = struct.unpack("<q", struct.pack("<d", self.engine.loss_sum))  # reports hold only integers
-        saving = member.checkpoints.save_report()
-        rows = exchange_reports(member, group, [*saving, loss_bits, *self.speeds.report(member, step)]).rows
-        member.checkpoints.learn(step, [row[: len(saving)] for row in rows], informs_user=group.rank == 0)
-        reports = [row[len(saving) :] for row in rows]
+        save_status = member.checkpoints.save_report()
+        rows = exchange_reports(member, group, [*save_status, loss_bits, *self.speeds.report(member, step)]).rows
+        member.checkpoints.learn(step, [row[: len(save_status)] for row in rows], informs_user=group.rank == 0)
+        reports = [row[len(save_status) :] for row in rows]
         member.reach(StepPart.REDUCE)
         del self.state.layouts[1:]  # all copies in the newest layout are complete
         losses = [struct.unpack("<d", struct.pack("<q", report[0]))[0] for report in reports]
-        self._loss = sum(losses) / self._known_batch.num_micro_batches
+        self._loss = sum(losses) / self._global_batch.num_micro_batches
         self._speed_reports = [report[1:] for report in reports]
 
     def update(self) -> None:
         self.engine.reduce_and_update()
 
     def agree_on_step(self) -> StepResult:
-        """Copy the updated state for a recovery, and commit the step by exchanging its digest with all members."""
+        """Copy the updated state for a recovery, and commit the step by exchanging its digest with all workers."""
         member = self.member
         step = member.step + 1
         member.reach(StepPart.COMMIT)
         digest = self.state.commit(
-            step, self._loss, step * self._known_batch.train_batch_size, member.entered_view, member.world()
+            step, self._loss, step * self._global_batch.train_batch_size, member.entered_view, member.world()
         )
         return StepResult(number=step, loss=self._loss, seconds=self._step_age_s(), digest=digest)
 
@@ -201,6 +203,7 @@ class Training(Engine):
         return self.member.recorder.clock.monotonic() - self._step_began_s
 
     def report_step(self, result: StepResult) -> None:
+        """Write the event of a committed step, with its loss, digest and duration."""
         self.member.recorder.emit(
             Commit,
             step=result.number,
@@ -208,7 +211,7 @@ class Training(Engine):
             voted=self._voted_epoch,
             loss=result.loss,
             digest=f"{result.digest:016x}",
-            micro_batches=self._voted_share,
+            micro_batches=self._voted_micro_batches,
             step_s=result.seconds,
         )
 
@@ -222,7 +225,7 @@ class Training(Engine):
         member.reach(StepPart.SNAPSHOT)
 
     def save(self, timeout_s: float | None = None) -> None:
-        """Save the current state, unless that was done. A full disk doesn't end the training. Every member calls it."""
+        """Save the current state, unless that was done. A full disk doesn't end the training. Every worker calls it."""
         member = self.member
         if member.checkpoints.are_on and member.step != self._tried_saving_step:
             checkpoints.save(member, self.engine.real, self.state.layouts[0])
@@ -235,22 +238,22 @@ class Training(Engine):
         self.state.stop_transfers()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
-        """Return the one extra group that DeepSpeed uses, of this worker alone. Every member has the whole model."""
+        """Return the one extra group that DeepSpeed uses, of this worker alone. Every worker has the whole model."""
         return {engine.ALONE: GroupSpec((self.member.client.worker_id,))}
 
     def describe_plan(self) -> str:
-        return _describe_shares(self._known_batch, self.member.size)
+        return _describe_shares(self._global_batch, self.member.size)
 
     def costs_version(self) -> list[int]:
         return self.speeds.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
-        """Give all members the newest speeds, and return False, as the plan doesn't depend on costs."""
+        """Give all workers the newest speeds, and return False, as the plan doesn't depend on costs."""
         self.speeds.share_newest(self.member, versions)
         return False
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
-        """Replace DeepSpeed's engine by one for the present members, and load the newest state into it. Collective.
+        """Replace DeepSpeed's engine by one for the present workers, and load the newest state into it. Collective.
 
         The durations of the recovery's phases are added to `times`.
         """
@@ -276,7 +279,7 @@ class Training(Engine):
         self.engine.set_real(self.build(settings_for_ranks(self.settings, self.batch, group.size)))
 
     def _restore_state(self) -> None:
-        """Restore the newest state, of the members or a checkpoint; if there is none, the engine starts as built."""
+        """Restore the newest state, of the workers or a checkpoint; if there is none, the engine starts as built."""
         member = self.member
         group = self.member.world()
         is_newcomer = not self.state.layouts
@@ -311,7 +314,7 @@ class Training(Engine):
         )
 
     def worker_to_relieve(self) -> str | None:
-        return self.speeds.worker_to_relieve(self.member, self._known_batch)
+        return self.speeds.worker_to_relieve(self.member, self._global_batch)
 
     def note_relieved(self, rank: int) -> None:
         """Note that a standby replaces the straggler of this rank."""

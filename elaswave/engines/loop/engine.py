@@ -9,7 +9,7 @@ import torch
 from elaswave.base.log import log
 from elaswave.config import Numerics
 from elaswave.core.member import Member
-from elaswave.engines.loop.holders import Holders
+from elaswave.engines.loop.holders import OptimizerStateHolders
 from elaswave.engines.loop.memory import check_fit
 from elaswave.engines.loop.weight_digests import WeightDigests
 from elaswave.script.kept import Kept
@@ -36,12 +36,13 @@ class ReplicatedEngine(LoopEngine):
     computes_alone = True
 
     def __init__(self, member: Member) -> None:
+        """Give the training loop its batch assignment, gradient accumulation and checkpoint writer."""
         super().__init__(member, Kept())
         loop = self.loop
         loop.assignment = BatchAssignment(loop.workers, loop.ranks)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
         loop.saver = StateSaver(member, loop.kept, lambda: loop.last_step.for_checkpoint(self.state_to_send()))
-        self._holders: list[Holders] = []
+        self._holders: list[OptimizerStateHolders] = []
         self._weight_digests: WeightDigests | None = None
         self._digesting_ids: tuple[str, ...] = ()  # the workers for which `_weight_digests` was made
         if member.config.training.numerics is Numerics.EXACT:
@@ -57,7 +58,7 @@ class ReplicatedEngine(LoopEngine):
         if copies is None or not is_new or not isinstance(thing, torch.optim.Optimizer):
             return
         if not (reason := why_not_alone(thing)):
-            self._holders.append(Holders(self.loop.workers, thing, copies))
+            self._holders.append(OptimizerStateHolders(self.loop.workers, thing, copies))
         elif self.member.starts_as_main:
             log.info(f"every worker keeps the whole state of {type(thing).__name__}: {reason}")
 
@@ -68,34 +69,39 @@ class ReplicatedEngine(LoopEngine):
         """Forget the weights' digests of an earlier loop; at its first step, check that the device has room."""
         self._weight_digests = None
         if is_first_step:
-            kept = self.loop.kept
-            whole_optimizers = [] if self._holders else kept.optimizers
-            check_fit(self.member.config.training.numerics, kept.summed_parameters(), whole_optimizers)
+            registered = self.loop.kept
+            replicated_optimizers = [] if self._holders else registered.optimizers
+            check_fit(self.member.config.training.numerics, registered.summed_parameters(), replicated_optimizers)
 
     def share_newly_kept(self) -> None:
-        """Give the objects that were passed to `job.keep` since the last loop the first worker's values. Collective."""
+        """Broadcast from rank 0 the objects that were passed to `job.keep` since the last loop. Collective.
+
+        This also checks that all workers have registered equally many objects, and train on the same data.
+        """
         loop = self.loop
-        kept = loop.kept
+        registered = loop.kept
         workers = loop.workers
-        num_kept = len(kept.objects)
+        num_kept = len(registered.objects)
         has_new = num_kept > self.num_shared
         data = loop.batches.identity()
         if has_new:
             loop.gradients.is_determinism_checked = False
 
-        def share() -> None:
+        def broadcast_new_objects() -> None:
             # No value is sent: the gather raises if the workers describe their activity differently.
             workers.gather(
                 f"begins training loop {loop.status.index + 1}, with {num_kept} kept objects and data {data}", None
             )
             if has_new:
-                own_states = [kept.extra_state(), kept.states(self.num_shared)] if workers.is_first else None
+                own_states = (
+                    [registered.extra_state(), registered.states(self.num_shared)] if workers.is_first else None
+                )
                 extra_state, new_states = states.broadcast(workers.group, own_states, 0)
                 if not workers.is_first:
-                    kept.load_extra_state(extra_state)
-                    kept.load(new_states, self.num_shared)
+                    registered.load_extra_state(extra_state)
+                    registered.load(new_states, self.num_shared)
 
-        workers.run_together(share)
+        workers.run_together(broadcast_new_objects)
 
     # -- the state ---------------------------------------------------------------------------------------------
 
@@ -104,8 +110,8 @@ class ReplicatedEngine(LoopEngine):
 
     def outdated_state(self) -> dict[str, Any]:
         """Return a new worker's own model and optimizer state, whose memory is reused for the state it receives."""
-        kept = self.loop.kept
-        return {"beside": kept.extra_state(), "kept": kept.large_states()}
+        registered = self.loop.kept
+        return {"beside": registered.extra_state(), "kept": registered.large_states()}
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         """Continue, as a new worker, with the state that the first worker has sent; see `state_to_send`."""
@@ -120,7 +126,7 @@ class ReplicatedEngine(LoopEngine):
 
     @contextmanager
     def whole_state(self) -> Iterator[None]:
-        """Lend the first worker the optimizer state that other workers hold, in this context."""
+        """Gather the partitioned optimizer state on the first worker, for the duration of this context."""
         with ExitStack() as stack:
             for holders in self._holders:
                 stack.enter_context(holders.whole_state_on_first())
@@ -149,7 +155,7 @@ class ReplicatedEngine(LoopEngine):
         reads_all = is_stored or not member.is_exact or step >= loop.epochs.last_step
         return self._weight_digests.start(loop.kept.module_parameters(), step, reads_all=reads_all)
 
-    # -- members come and go -----------------------------------------------------------------------------------
+    # -- workers come and go -----------------------------------------------------------------------------------
 
     def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
         """Return those of the workers that may take part in the steps."""
@@ -162,7 +168,7 @@ class ReplicatedEngine(LoopEngine):
     def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
         """Move optimizer state that only some workers hold to the `staying` ones, as others have failed or leave.
 
-        Returns a function that switches to the new holders, to be called once all members have finished; None if
+        Returns a function that switches to the new holders, to be called once all workers have finished; None if
         nothing has to change.
         """
         handovers = [holders.reassign(self.loop.workers.ids, staying) for holders in self._holders]

@@ -37,28 +37,32 @@ def check_fit(
     gradient_bytes = sum(parameter.nbytes for parameter in trained if parameter.grad is None)
     other_bytes = torch.accelerator.memory_allocated(device) + gradient_bytes
 
-    def needed(kind: Numerics) -> int:
+    def needed_bytes(kind: Numerics) -> int:
         return other_bytes + elements * dtype_of_sums(kind, device).itemsize
 
-    if needed(numerics) + elements * STATE_BYTES_MAX <= available:  # fits with any optimizer
+    if needed_bytes(numerics) + elements * STATE_BYTES_MAX <= available:  # fits with any optimizer
         return
-    other_bytes += sum(_state_to_come(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups)
-    if needed(numerics) <= available:
+    other_bytes += sum(
+        _unallocated_state_bytes(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups
+    )
+    if needed_bytes(numerics) <= available:
         return
-    problem = f"needs {size(needed(numerics))} on {device} before any activation, and it has {size(available)}"
+    problem = f"needs {size(needed_bytes(numerics))} on {device} before any activation, and it has {size(available)}"
     remedy = "shard the model, see docs/sharded.md, or train fewer parameters"
-    if (with_compact := needed(Numerics.COMPACT)) <= available:
+    if (with_compact := needed_bytes(Numerics.COMPACT)) <= available:
         remedy = f"use --training.numerics=compact, which is reproducible, too, and needs {size(with_compact)}"
     raise NotElastic("training.numerics", str(numerics), problem, remedy)
 
 
-def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:
+def _unallocated_state_bytes(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:
     """Return the bytes of optimizer state that the first step allocates on the device for a parameter group."""
     trained = [parameter for parameter in group["params"] if parameter.requires_grad]
-    fresh = grouped((parameter.dtype, parameter) for parameter in trained if not optimizer.state.get(parameter))
+    stateless_by_dtype = grouped(
+        (parameter.dtype, parameter) for parameter in trained if not optimizer.state.get(parameter)
+    )
     return sum(
-        state_width(optimizer, group, dtype, alike[0].device) * sum(parameter.numel() for parameter in alike)
-        for dtype, alike in fresh.items()
+        state_width(optimizer, group, dtype, same_dtype[0].device) * sum(parameter.numel() for parameter in same_dtype)
+        for dtype, same_dtype in stateless_by_dtype.items()
     )
 
 

@@ -45,7 +45,7 @@ from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
 from elaswave.run.event_fields import Error
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import Manifest, check_manifest, read_manifest
-from elaswave.state.numerics.digests import combine, impression
+from elaswave.state.numerics.digests import combine, fingerprint
 from elaswave.state.numerics.scales import Scales
 from elaswave.state.zero.interleaved_layout import Layout, cut, diff, route, supply
 from elaswave.state.zero.optimizer import FRESH, make_shard
@@ -262,7 +262,7 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
         wanted = intersect(ranges, [(start, stop)])
         values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
         pieces += [values[first - start : last - start] for first, last in wanted]
-        impressions += impression(values)
+        impressions += fingerprint(values)
     compare_impressions(layers, group, impressions)
     return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 

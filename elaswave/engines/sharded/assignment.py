@@ -17,7 +17,7 @@ class RoundAssignment(BatchAssignment):
     the tensor-parallel workers that compute the same piece of a batch, the first reports it.
 
     Attributes:
-        adds_gradients: the gradients of the present batch count.
+        adds_gradients: the gradients of the current batch count.
         is_recheck: this round is a recheck, so no worker's gradients count.
         is_padding: the pass has no batch for this worker, but its experts must serve the others of its group.
     """
@@ -33,44 +33,45 @@ class RoundAssignment(BatchAssignment):
         self._num_rounds_done = 0
 
     def adopt(self, grid: Grid) -> None:
-        self.partners = grid.partners
+        self.partners = grid.mp_size
         self.pieces = grid.context
         self.batches_at_once = grid.batches
 
     @property
-    def _sharers(self) -> int:
+    def _workers_per_batch(self) -> int:
         """The number of workers that get the same batch."""
         return self.partners // self.batches_at_once
 
     @property
-    def _round_size(self) -> int:
+    def _batches_per_round(self) -> int:
         """The number of different batches that all workers together compute in a round."""
-        return len(self._workers.ids) // self._sharers
+        return len(self._workers.ids) // self._workers_per_batch
 
     @property
     def num_rounds(self) -> int:
-        return math.ceil((len(self.all_batches) + self.num_fillers) / self._round_size)
+        return math.ceil((len(self.all_batches) + self.num_fillers) / self._batches_per_round)
 
     def own_batches(self) -> Iterator[bool]:
-        """Make this worker's batch of each remaining round the `current` one, and yield whether that round is the last.
+        """Set `current` to this worker's micro-batch of each remaining round, and yield whether that round is the last.
 
-        A worker without a batch in a round repeats one that doesn't count, as the others need its shards.
+        In a round, every worker runs one forward and backward pass. A worker without a batch repeats one whose
+        gradients are ignored, as the others need it for FSDP2's collectives.
         """
         num_batches = len(self.all_batches)
         # A model-parallel group takes `batches_at_once` consecutive batches; this worker's is at `offset` among them.
         offset = self.turn % self.batches_at_once
-        group_starts = range(self.turn - offset, num_batches + self.num_fillers, self._round_size)
-        is_reporter = self._own_index() % (self._sharers // self.pieces) == 0
-        rounds = self.num_rounds
+        group_starts = range(self.turn - offset, num_batches + self.num_fillers, self._batches_per_round)
+        is_reporter = self._own_rank() % (self._workers_per_batch // self.pieces) == 0
+        num_rounds = self.num_rounds
         self.is_recheck = False
-        for number in range(self._num_rounds_done, rounds):
-            self._is_idle = number >= len(group_starts)
-            first = max(group_starts, default=0) if self._is_idle else group_starts[number]
-            self.is_padding = first + offset >= num_batches + self.num_fillers
-            self.current = first if self.is_padding else first + offset
-            self.adds_gradients = not self._is_idle and first < num_batches
+        for round_index in range(self._num_rounds_done, num_rounds):
+            self._is_idle = round_index >= len(group_starts)
+            first_batch = max(group_starts, default=0) if self._is_idle else group_starts[round_index]
+            self.is_padding = first_batch + offset >= num_batches + self.num_fillers
+            self.current = first_batch if self.is_padding else first_batch + offset
+            self.adds_gradients = not self._is_idle and first_batch < num_batches
             self.counts = self.adds_gradients and is_reporter and not self.is_padding
-            yield number + 1 == rounds
+            yield round_index + 1 == num_rounds
             self._num_rounds_done += 1
 
     @property
@@ -85,22 +86,22 @@ class RoundAssignment(BatchAssignment):
         self.is_recheck = True
         self.is_padding = False
 
-    def _own_index(self) -> int:
+    def _own_rank(self) -> int:
         return self._workers.ids.index(self._workers.own_id)
 
     @property
     def turn(self) -> int:
         """The index of this worker's batch among the batches of a round."""
-        return self._own_index() // self._sharers
+        return self._own_rank() // self._workers_per_batch
 
     @property
     def piece(self) -> int:
         """The index of this worker's piece of the sequences, with context parallelism."""
-        return self._own_index() % self._sharers * self.pieces // self._sharers
+        return self._own_rank() % self._workers_per_batch * self.pieces // self._workers_per_batch
 
     def even_share(self, batches: int) -> range:
         """Return the indices of the batches that this worker gets if so many `batches` are dealt out in turn."""
-        return range(self.turn, batches, self._round_size)
+        return range(self.turn, batches, self._batches_per_round)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         self.begin_anew()  # all batches are computed again, as the failed worker's shard of their gradients is lost

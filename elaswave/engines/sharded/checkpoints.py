@@ -15,11 +15,11 @@ from elaswave.config import Numerics
 from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of
+from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
-from elaswave.engines.sharded.snapshots.frozen_weights import replace_frozen_marks
-from elaswave.engines.sharded.snapshots.resharding import divided_anew, layout, unit_sizes
-from elaswave.engines.sharded.snapshots.snapshot import ShardVersion
+from elaswave.engines.sharded.snapshots.frozen_weights import replace_frozen_placeholders
+from elaswave.engines.sharded.snapshots.resharding import adapt_to_model_parallelism, layout, unit_sizes
+from elaswave.engines.sharded.snapshots.snapshot import Snapshot
 from elaswave.errors import ConfigError
 from elaswave.script.loop.checkpoints import saver
 from elaswave.script.loop.checkpoints.state import script_state_of
@@ -28,7 +28,7 @@ from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import Manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
-from elaswave.state.placeholders import ShardedLeaf, marked_leaves, replace_marks
+from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders, tensor_infos_in
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.schema import MASTER
 
@@ -43,14 +43,14 @@ NOW_COMPACT = (
 )
 
 
-class ServedParts(NamedTuple):
+class AssignedParts(NamedTuple):
     """The `numbers` of the parts that a worker writes in place of its own, as agreed in the view of this `epoch`."""
 
     numbers: Sequence[int]
     epoch: int
 
 
-def _spans(sizes: Sequence[int]) -> list[Span]:
+def _byte_spans(sizes: Sequence[int]) -> list[Span]:
     """Return the range of bytes of each sharded tensor, named by its number."""
     starts = [*accumulate(sizes, initial=0)]
     return [(str(number), start, starts[number + 1]) for number, start in enumerate(starts[:-1])]
@@ -67,51 +67,58 @@ def read_flat_shard(
     """
     flat_shard = torch.empty(layout.size(index), dtype=torch.uint8)
     read_into(
-        folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: flat_shard})], table
+        folder,
+        [*pieces(_byte_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: flat_shard})],
+        table,
     )
     return flat_shard
 
 
 def checkpoint_part(
-    unsharded: Any, leaves: tuple[ShardedLeaf, ...], grid: Grid, index: int, writers: str, manifest: Manifest
+    common_state: Any,
+    tensor_infos: tuple[ShardedTensorInfo, ...],
+    grid: Grid,
+    index: int,
+    writers: str,
+    manifest: Manifest,
 ) -> CheckpointPart:
     """Describe part `index` of a checkpoint: all that a worker needs to write it, except the shard's bytes.
 
-    `unsharded` is the state with marks in place of its sharded tensors, which `leaves` describe; see `ShardVersion`.
-    `writers` names the job, view and layout, so that only parts of one save are joined.
+    `common_state` is the state with placeholders in place of its sharded tensors, which `tensor_infos` describe; see
+    `Snapshot`. `writers` names the job, view and layout, so that only parts of one save are joined.
     """
-    shard_layout = layout(leaves, grid)
+    shard_layout = layout(tensor_infos, grid)
     return CheckpointPart(
         index=index,
         writers=writers,
-        spans=_spans(shard_layout.unit_sizes),
+        spans=_byte_spans(shard_layout.unit_sizes),
         ranges=shard_layout.ranges(index),
         manifest=replace(manifest, num_parts=shard_layout.num_shards),
-        files={folders.KEPT_FILE: partial(torch.save, states.storable(unsharded))},
+        files={folders.KEPT_FILE: partial(torch.save, states.storable(common_state))},
     )
 
 
-def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[ShardedLeaf, ...]]:
-    """Return a snapshot's unsharded part and leaves, with the frozen parameters appended as sharded tensors.
+def _with_frozen_tensor_infos(snapshot: Snapshot) -> tuple[Any, tuple[ShardedTensorInfo, ...]]:
+    """Return a snapshot's common state and tensor infos, with the frozen parameters added as sharded tensors.
 
-    So a checkpoint needs no other file.
+    Snapshots leave out frozen parameters, but a checkpoint must not depend on the files of the pretrained model.
     """
-    numbered = enumerate(snapshot.frozen.items(), len(snapshot.leaves))
-    placeholders = {number: shard.leaf.mark(place) for place, (number, shard) in numbered}
-    leaves = *snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values())
-    return replace_frozen_marks(snapshot.unsharded, placeholders.__getitem__), leaves
+    numbered = enumerate(snapshot.frozen.items(), len(snapshot.tensor_infos))
+    placeholders = {frozen_index: shard.tensor_info.placeholder(index) for index, (frozen_index, shard) in numbered}
+    tensor_infos = *snapshot.tensor_infos, *(shard.tensor_info for shard in snapshot.frozen.values())
+    return replace_frozen_placeholders(snapshot.common_state, placeholders.__getitem__), tensor_infos
 
 
-def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
-    """Return this worker's flat shard followed by its frozen shards, in the order of `_with_frozen_leaves`."""
-    own_shard = snapshot.shards[snapshot.own_part]
+def _with_frozen_shards(snapshot: Snapshot) -> torch.Tensor:
+    """Return this worker's flat shard, followed by its shards of the frozen parameters, read from their files."""
+    own_shard = snapshot.shards[snapshot.own_shard_id]
     if not snapshot.frozen:
         return own_shard
     sizes = [len(shard.source.elements) * shard.source.dtype.itemsize for shard in snapshot.frozen.values()]
     extended = torch.empty(len(own_shard) + sum(sizes), dtype=torch.uint8)
-    first, *others = extended.split([len(own_shard), *sizes])
-    first.copy_(own_shard)
-    for shard, target in zip(snapshot.frozen.values(), others, strict=True):
+    head, *frozen_buffers = extended.split([len(own_shard), *sizes])
+    head.copy_(own_shard)
+    for shard, target in zip(snapshot.frozen.values(), frozen_buffers, strict=True):
         shard.read_into(target)
     return extended
 
@@ -133,9 +140,9 @@ class ShardSaver(saver.StateSaver):
     in_background = True
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        super().__init__(engine.member, engine.kept, dict)
+        super().__init__(engine.member, engine.registered, dict)
         self._engine = engine
-        self._of_script = engine.member.checkpoints.of_script  # writes the checkpoints of the script's framework
+        self._framework_writer = engine.member.checkpoints.of_script  # writes the checkpoints of the script's framework
 
     @property
     def _group(self) -> Group:
@@ -144,30 +151,30 @@ class ShardSaver(saver.StateSaver):
     @property
     def has_part(self) -> bool:
         """Whether this worker writes a part of the checkpoint: usually, only the first replica's workers do."""
-        served = self._engine.vacancy.served_parts()
-        return self._engine.kept.is_first_replica if served is None else bool(served.numbers)
+        assigned_parts = self._engine.incomplete_groups.assigned_checkpoint_parts()
+        return self._engine.registered.is_first_replica if assigned_parts is None else bool(assigned_parts.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
         """Start to write a checkpoint of the script's framework in the background.
 
         If an earlier one is still being written, this one is skipped, and the problem is noted.
         """
-        if self._of_script.is_writing:
-            self._of_script.note_problem(step)
+        if self._framework_writer.is_writing:
+            self._framework_writer.note_problem(step)
         else:
-            self._of_script.write_in_background(step, write_part, on_complete)
+            self._framework_writer.write_in_background(step, write_part, on_complete)
 
     def wait_for_script_checkpoints(self) -> None:
-        """Wait until each checkpoint of the script's framework is complete or has failed; all members call this."""
-        self._of_script.finish_saves(self._group, self.timeout_s)
+        """Wait until each checkpoint of the script's framework is complete or has failed; all workers call this."""
+        self._framework_writer.finish_saves(self._group, self.timeout_s)
 
     def wait(self) -> None:
         super().wait()
-        self._of_script.wait(self.timeout_s)
-        self._of_script.poll()
+        self._framework_writer.wait(self.timeout_s)
+        self._framework_writer.poll()
 
     def write(self, path: Path) -> None:
-        """Write a checkpoint to `path` now, and raise OSError if that fails; all members call this."""
+        """Write a checkpoint to `path` now, and raise OSError if that fails; all workers call this."""
         writer = CheckpointWriter(self._member.recorder, is_silent=True)
         writer.saved_step = -1  # so that step 0 does not count as saved already
         if self.has_part:
@@ -181,7 +188,7 @@ class ShardSaver(saver.StateSaver):
 
     def report(self) -> list[Any]:
         """Return the status of this worker's writes: first of the job's checkpoints, then of the framework's."""
-        return [*super().report(), self._of_script.save_report()]
+        return [*super().report(), self._framework_writer.save_report()]
 
     def learn(self, reports: Sequence[Any], *, informs_user: bool) -> None:
         """Update the status of the checkpoints from each worker's `report` in the present, uncommitted step.
@@ -190,14 +197,16 @@ class ShardSaver(saver.StateSaver):
         `informs_user`, this worker logs the problems of all.
         """
         super().learn(reports, informs_user=informs_user)
-        self._of_script.learn(self._member.step + 1, [report[1] for report in reports], informs_user=informs_user)
+        self._framework_writer.learn(
+            self._member.step + 1, [report[1] for report in reports], informs_user=informs_user
+        )
 
     @property
     def step(self) -> int:
         return self._engine.shards.committed().step
 
     def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:
-        """Read a checkpoint's state, with placeholders ("marks") for its sharded tensors.
+        """Read a checkpoint's state, with placeholders for its sharded tensors.
 
         With `readers`, the workers that resume together, the state also gets a function that reads a shard, as
         `SHARD_READER`.
@@ -209,33 +218,35 @@ class ShardSaver(saver.StateSaver):
             and self.informs_user
         ):
             log.info(NOW_COMPACT)
-        if readers is not None and (stored := marked_leaves(state)):
-            leaves = self._divided_as_model(folder, stored)
-            if leaves != stored:
-                state = replace_marks(state, lambda number, _: leaves[number].mark(number))
+        if readers is not None and (stored_infos := tensor_infos_in(state)):
+            tensor_infos = self._adapt_to_model_parallelism(folder, stored_infos)
+            if tensor_infos != stored_infos:
+                state = replace_placeholders(state, lambda number, _: tensor_infos[number].placeholder(number))
                 if self.informs_user:
                     log.info(NOW_DIVIDED)
-            state[SHARD_READER] = self._shard_reader(folder, leaves, unit_sizes(stored), readers)
+            state[SHARD_READER] = self._shard_reader(folder, tensor_infos, unit_sizes(stored_infos), readers)
         return state
 
-    def _divided_as_model(self, folder: Path, stored: Sequence[ShardedLeaf]) -> tuple[ShardedLeaf, ...]:
+    def _adapt_to_model_parallelism(
+        self, folder: Path, stored: Sequence[ShardedTensorInfo]
+    ) -> tuple[ShardedTensorInfo, ...]:
         """Adapt the descriptions of a checkpoint's sharded tensors to this run's model parallelism.
 
         So a run can resume with another expert parallelism. Raises ConfigError if a tensor is divided incompatibly.
         """
         degrees = self._engine.script_grid.degrees
-        parts = (part for _, unit in self._engine.kept.units for part in unit.fsdp_params)
-        parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]
-        leaves = list[ShardedLeaf]()
-        for leaf in stored:
-            if (divided := divided_anew(leaf, parameters)) is None:
-                why = f"has layers that are divided by {leaf.partners}; use as many partners, or its weights"
+        fsdp_params = (fsdp_param for _, unit in self._engine.registered.units for fsdp_param in unit.fsdp_params)
+        parameters = [*{tensor_info_of(fsdp_param.sharded_param, degrees) for fsdp_param in fsdp_params}]
+        tensor_infos = list[ShardedTensorInfo]()
+        for tensor_info in stored:
+            if (adapted := adapt_to_model_parallelism(tensor_info, parameters)) is None:
+                why = f"has layers that are divided by {tensor_info.mp_size}; use as many partners, or its weights"
                 raise ConfigError("checkpoint.resume", str(folder), f"{why}: elaswave export")
-            leaves.append(divided)
-        return tuple(leaves)
+            tensor_infos.append(adapted)
+        return tuple(tensor_infos)
 
     def _shard_reader(
-        self, folder: Path, leaves: tuple[ShardedLeaf, ...], stored_sizes: Sequence[int], readers: Group
+        self, folder: Path, tensor_infos: tuple[ShardedTensorInfo, ...], stored_sizes: Sequence[int], readers: Group
     ) -> Callable[[Grid, int], torch.Tensor]:
         """Return a function that reads one shard of the checkpoint, given a grid and the shard's number.
 
@@ -245,17 +256,17 @@ class ShardSaver(saver.StateSaver):
         table = read_once(readers, partial(read_table, folder))
         prefetched: dict[tuple[Grid, int], torch.Tensor] = {}
 
-        def read_shard(grid: Grid, part: int) -> torch.Tensor:
-            if (grid, part) in prefetched:
-                return prefetched.pop((grid, part))
-            return read_flat_shard(folder, layout(leaves, grid), part, table, stored_sizes)
+        def read_shard(grid: Grid, shard_id: int) -> torch.Tensor:
+            if (grid, shard_id) in prefetched:
+                return prefetched.pop((grid, shard_id))
+            return read_flat_shard(folder, layout(tensor_infos, grid), shard_id, table, stored_sizes)
 
-        wanted = self._engine.script_grid
-        if wanted.replicas > 1 and readers.size % wanted.partners == 0:
-            grid = fit_grid(wanted, readers.size)
-            part = grid.part_of(readers.rank)
+        script_grid = self._engine.script_grid
+        if script_grid.replicas > 1 and readers.size % script_grid.mp_size == 0:
+            grid = fit_grid(script_grid, readers.size)
+            shard_id = grid.shard_id_of(readers.rank)
             replicas = grid.ranks_along("replicas", readers.rank)
-            prefetched[grid, part] = read_once(readers, partial(read_shard, grid, part), replicas)
+            prefetched[grid, shard_id] = read_once(readers, partial(read_shard, grid, shard_id), replicas)
         return read_shard
 
     def start_saving(self, digest: str) -> None:
@@ -268,15 +279,20 @@ class ShardSaver(saver.StateSaver):
         return self._snapshot(self._engine.loop.status.weights_digest)(path)
 
     def _snapshot(self, digest: str) -> Content:
-        """Return a function that writes this worker's parts of the committed snapshot to a folder."""
+        """Return a function that writes this worker's shards of the last snapshot to a checkpoint folder."""
         snapshot = self._engine.shards.committed()
-        unsharded, leaves = _with_frozen_leaves(snapshot)
-        state = {**unsharded, **script_state_of(self._engine.loop), KNOWS_COMPACT: True}
+        common_state, tensor_infos = _with_frozen_tensor_infos(snapshot)
+        state = {**common_state, **script_state_of(self._engine.loop), KNOWS_COMPACT: True}
         manifest = self._manifest(int(digest or "0", 16), state)
         # While a model-parallel group is incomplete, survivors write the failed workers' parts, too.
-        if (served := self._engine.vacancy.served_parts()) is not None:
-            writers = f"{snapshot.writers} {served.epoch}"  # the failed worker may have begun a part of this step
-            parts = [checkpoint_part(state, leaves, snapshot.grid, part, writers, manifest) for part in served.numbers]
+        if (assigned_parts := self._engine.incomplete_groups.assigned_checkpoint_parts()) is not None:
+            save_id = (
+                f"{snapshot.writers} {assigned_parts.epoch}"  # the failed worker may have begun a part of this step
+            )
+            parts = [
+                checkpoint_part(state, tensor_infos, snapshot.grid, part, save_id, manifest)
+                for part in assigned_parts.numbers
+            ]
             return partial(_write_parts, parts, snapshot.shards)
-        part = checkpoint_part(state, leaves, snapshot.grid, snapshot.own_part, snapshot.writers, manifest)
+        part = checkpoint_part(state, tensor_infos, snapshot.grid, snapshot.own_shard_id, snapshot.writers, manifest)
         return lambda path: write(part, {MASTER: _with_frozen_shards(snapshot)}, path)

@@ -1,4 +1,4 @@
-"""What the parts of the sharded engine have in common."""
+"""Base classes of the sharded engine's components."""
 
 from typing import TYPE_CHECKING
 
@@ -6,8 +6,8 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class EnginePart:
-    """A part of the sharded engine, which knows that engine, its loop and its member."""
+class EngineComponent:
+    """A component of the sharded engine, with shortcuts to that engine, its training loop and its `Member`."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -15,8 +15,8 @@ class EnginePart:
         self._member = engine.member
 
 
-class SnapshotPart(EnginePart):
-    """A part that works on the committed shards, and so is made after them."""
+class SnapshotComponent(EngineComponent):
+    """A component that works on the committed snapshot, and so is built after `CommittedShards`."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
         super().__init__(engine)

@@ -31,31 +31,31 @@ from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.gradients.accumulation import ShardedGradients
-from elaswave.engines.sharded.gradients.loss_weighting import MixedGradients
+from elaswave.engines.sharded.gradients.loss_weighting import LossWeighting
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block
+from elaswave.engines.sharded.guards import UnregisteredTensors, check_same_block
 from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
 from elaswave.engines.sharded.memory.mapped_loading import read_shards_only
-from elaswave.engines.sharded.memory.resharding_check import Fit, Headroom
+from elaswave.engines.sharded.memory.resharding_check import Fit, ReshardingMemoryCheck
 from elaswave.engines.sharded.models import ShardedModels
-from elaswave.engines.sharded.optimizers.recheck import Neighbours
+from elaswave.engines.sharded.optimizers.recheck import OptimizerRecheck
 from elaswave.engines.sharded.optimizers.unsharded_steps import UnshardedSteps
 from elaswave.engines.sharded.placement import Placement
 from elaswave.engines.sharded.recovery.decisions import Recovery
-from elaswave.engines.sharded.recovery.incomplete_groups import Vacancy
+from elaswave.engines.sharded.recovery.incomplete_groups import IncompleteGroups
 from elaswave.engines.sharded.recovery.interruption import Interruption
 from elaswave.engines.sharded.recovery.restoring import Restorer
 from elaswave.engines.sharded.recovery.shard_loading import preserving_states
-from elaswave.engines.sharded.recovery.shutdown import Endings
-from elaswave.engines.sharded.recovery.single_worker_recheck import ServedCheck
-from elaswave.engines.sharded.recovery.standby_check import FirstRound
-from elaswave.engines.sharded.recovery.standby_swap import Swap
-from elaswave.engines.sharded.recovery.state_loader import Installer
-from elaswave.engines.sharded.registered_objects import ShardedKept
+from elaswave.engines.sharded.recovery.shutdown import Shutdown
+from elaswave.engines.sharded.recovery.single_worker_recheck import SingleWorkerRecheck
+from elaswave.engines.sharded.recovery.standby_check import StandbyCheck
+from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
+from elaswave.engines.sharded.recovery.state_loader import StateLoader
+from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.engines.sharded.script_tensors import ScriptTensors
 from elaswave.engines.sharded.snapshots.commit import Commit
 from elaswave.engines.sharded.snapshots.committed import CommittedShards
-from elaswave.engines.sharded.snapshots.overlap import RunAhead
+from elaswave.engines.sharded.snapshots.overlap import SnapshotOverlap
 from elaswave.engines.sharded.snapshots.split_state import split_state
 from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
 from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
@@ -68,33 +68,33 @@ from elaswave.script.loop.steps.reduction import SideReport
 from elaswave.script.loop.steps.step import Step
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.placeholders import replace_marks
+from elaswave.state.placeholders import replace_placeholders
 
 Result = TypeVar("Result")
 
 
 class ShardedEngine(LoopEngine):
-    """The engine in which each worker has a local shard of every sharded tensor, and copies of its neighbours'.
+    """The engine in which each worker has a local shard of every sharded tensor, and copies of its peers'.
 
     Attributes:
-        grid: how the members share the model now; `script_grid`: as the script has sharded it.
+        grid: how the workers share the model now; `script_grid`: as the script has sharded it.
         shards: the committed snapshot of the local shards.
         has_begun: the first loop has begun, so there are other workers.
         syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
         save_together: a function that saves in place of `Job.on_stop` and the job's own checkpoint; all workers call it
             at a stop.
-        has_lost_member: a worker has failed, and what the script computes now is worthless.
+        has_lost_member: a worker has failed, and what the script computes now is invalid.
     """
 
     computes_alone = False
 
     def __init__(self, member: Member) -> None:
-        """Build the engine's parts, make the job torch's default process group, and patch torch for sharded tensors.
+        """Build the engine's components, install the default process group, and patch torch for sharded tensors.
 
         This happens before the script shards its model, so a standby may wait here for its rank and its GPU.
         """
-        self.kept = ShardedKept()
-        super().__init__(member, self.kept)
+        self.registered = RegisteredObjects()
+        super().__init__(member, self.registered)
         loop = self.loop
         self.grid = Grid()
         self.script_grid = Grid()
@@ -110,31 +110,31 @@ class ShardedEngine(LoopEngine):
         self.interruption = Interruption(self)
         self.recovery = Recovery(self)
         self.restorer = Restorer(self)
-        self.installer = Installer(self)
-        self.endings = Endings(self)
-        self.ahead = RunAhead(self)
-        self.neighbours = Neighbours(self)
-        self.swap = Swap(self)
+        self.state_loader = StateLoader(self)
+        self.shutdown = Shutdown(self)
+        self.snapshot_overlap = SnapshotOverlap(self)
+        self.optimizer_recheck = OptimizerRecheck(self)
+        self.standby_swap = StandbySwap(self)
         self.block_buffers = BlockBuffers()
-        self.first_round = FirstRound(self)
-        self.served_check = ServedCheck(self)
-        self.headroom = Headroom(self)
-        self.vacancy = Vacancy(self)
-        self.unsharded_tensors = UnshardedTensors(self, self.kept)
+        self.standby_check = StandbyCheck(self)
+        self.single_worker_recheck = SingleWorkerRecheck(self)
+        self.memory_check = ReshardingMemoryCheck(self)
+        self.incomplete_groups = IncompleteGroups(self)
+        self.unsharded_tensors = UnshardedTensors(self, self.registered)
         self.unsharded_steps = UnshardedSteps(self)
         self.unsharded_weights = UnshardedWeights(self)
-        self.mixed_gradients = MixedGradients(self)
+        self.loss_weighting = LossWeighting(self)
         self.script_tensors = ScriptTensors(self)
-        self.kept.unsharded_steps = self.unsharded_steps
-        self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
+        self.registered.unsharded_steps = self.unsharded_steps
+        self.unregistered = UnregisteredTensors(self.registered, lambda: loop.is_in_step and self.can_communicate)
         self.gradients = ShardedGradients(self)
         self.rounds = RoundAssignment(loop.workers, loop.ranks)
         loop.gradients = self.gradients
         loop.assignment = self.rounds
         loop.saver = ShardSaver(self)
         self._keep_calls: list[tuple[Any, int | None]] = []  # repeated on another engine if that takes over
-        self._first_step = 0  # the first step that this worker computes in the present loop
-        self._num_repeats = 0  # how often failures have interrupted the next step
+        self._first_step = 0  # the first step that this worker computes in the current loop
+        self._num_step_retries = 0  # how often failures have interrupted the next step
 
         read_shards_only()
         startup.wait_for_rank(member)
@@ -145,50 +145,51 @@ class ShardedEngine(LoopEngine):
 
     # -- the script builds and keeps its objects ---------------------------------------------------------------
 
-    def mesh(self, partners: int) -> DeviceMesh:
+    def mesh(self, tp_size: int) -> DeviceMesh:
         """Return a device mesh with the dimensions `dp` and `tp`; see `Job.mesh`."""
-        data_parallel, remainder = divmod(dist.get_world_size(), max(1, partners))
-        if remainder or partners < 1:
+        dp_size, remainder = divmod(dist.get_world_size(), max(1, tp_size))
+        if remainder or tp_size < 1:
             why = f"can't divide {dist.get_world_size()} workers; give one of their divisors"
-            raise ConfigError("job.mesh", f"tp={partners}", why)
+            raise ConfigError("job.mesh", f"tp={tp_size}", why)
         device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
-        return init_device_mesh(device.type, (data_parallel, partners), mesh_dim_names=("dp", "tp"))
+        return init_device_mesh(device.type, (dp_size, tp_size), mesh_dim_names=("dp", "tp"))
 
     def keep(self, thing: Any, copies: int | None) -> None:
+        """Register a model, optimizer or other stateful object; `copies` sets the number of peers that copy a shard."""
         self.shards.copies = copies or self.shards.copies
         self._keep_calls.append((thing, copies))
         if isinstance(thing, torch.optim.Optimizer):
             self.unsharded_steps.admit(thing)
-        self.kept.add(thing)
+        self.registered.add(thing)
 
     @property
     def is_main(self) -> bool | None:
         """Whether this is the main worker; None until the script has passed something to `job.keep`."""
-        return super().is_main if self.kept.objects else None
+        return super().is_main if self.registered.objects else None
 
     def suits_kept_models(self) -> bool:
-        """Return whether the job needs this engine: a kept model is sharded, or the training has begun with it."""
-        return self.has_begun or bool(units_of(self.kept.modules))
+        """Return whether the job needs this engine: a registered model is sharded, or training has begun with it."""
+        return self.has_begun or bool(units_of(self.registered.modules))
 
     def gives_way(self) -> bool:
-        """Return whether another engine can take over, as nothing is kept yet; if so, remove the hooks in torch."""
-        if self.kept.objects:
+        """Return whether another engine can take over, as no object is registered yet; if so, unhook from torch."""
+        if self.registered.objects:
             return False
-        self._leave_torch()
+        self._remove_torch_hooks()
         return True
 
-    def give_way_to(self, other: LoopEngine) -> None:
-        """Hand the kept objects over to another engine, as the script has imported `fully_shard` but not used it."""
-        self._leave_torch()
-        other.on_stop = self.on_stop
-        other.loop.kept.buffer_rules = self.kept.buffer_rules
+    def give_way_to(self, new_engine: LoopEngine) -> None:
+        """Hand the registered objects to another engine, as the script has imported `fully_shard` but not used it."""
+        self._remove_torch_hooks()
+        new_engine.on_stop = self.on_stop
+        new_engine.loop.kept.buffer_rules = self.registered.buffer_rules
         for thing, copies in self._keep_calls:
-            other.keep(thing, copies)
+            new_engine.keep(thing, copies)
 
-    def _leave_torch(self) -> None:
+    def _remove_torch_hooks(self) -> None:
         """Remove this engine's process group and optimizer hooks from torch, before another engine takes over."""
         leave_group()
-        self.kept.by_row.close()
+        self.registered.local_steps.close()
         self.unsharded_steps.close()
         self.unsharded_weights.close()
 
@@ -196,50 +197,53 @@ class ShardedEngine(LoopEngine):
 
     def before_loop(self) -> None:
         self.models.connect()
-        self.mixed_gradients.before_loop()
+        self.loss_weighting.before_loop()
         self.unsharded_weights.before_loop()
 
     def share_newly_kept(self) -> None:
-        """Give the objects that were kept since the last loop the first worker's values, except sharded tensors."""
+        """Broadcast from rank 0 the objects that were registered since the last loop, except their sharded tensors.
+
+        This also checks that all workers have registered equally many objects, and train on the same data.
+        """
         loop = self.loop
-        kept = self.kept
+        registered = self.registered
         workers = loop.workers
 
-        has_new = len(kept.objects) > self.num_shared
+        has_new = len(registered.objects) > self.num_shared
         # the data of the first loop may only have been evaluated
         has_new_data = loop.member.step == 0 and loop.status.index > 0
 
-        def share() -> None:
+        def broadcast_new_objects() -> None:
             data = f" and data {loop.batches.identity()}" if has_new_data else ""
             # No value is sent: the gather raises if the workers describe their activity differently.
             workers.gather(
-                f"begins training loop {loop.status.index + 1}, with {len(kept.objects)} kept objects{data}", None
+                f"begins training loop {loop.status.index + 1}, with {len(registered.objects)} kept objects{data}", None
             )
             if has_new:
-                self.share_unsharded(source=0, takes=True, start=self.num_shared)
+                self.broadcast_common_state(source=0, loads=True, start=self.num_shared)
 
         if has_new or has_new_data:
-            workers.run_together(share)
+            workers.run_together(broadcast_new_objects)
 
-    def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:
-        """Broadcast the states of kept objects from rank `source`, without their sharded tensors. Collective.
+    def broadcast_common_state(self, *, source: int, loads: bool, start: int = 0) -> None:
+        """Broadcast the registered objects' state dicts from rank `source`, without sharded tensors. Collective.
 
         Args:
-            takes: this worker loads the states that it receives.
-            start: the index of the first kept object to broadcast.
+            loads: this worker loads the states that it receives.
+            start: the index of the first registered object to broadcast.
         """
         group = self.loop.workers.group
-        unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.degrees)
-        unsharded = states.broadcast(group, unsharded if group.rank == source else None, source)
-        if takes:
-            self.kept.load(replace_marks(unsharded, lambda number, _: tensors[number]), start)
+        common_state, tensors, _ = split_state(self.registered.states(start), self.grid.degrees)
+        common_state = states.broadcast(group, common_state if group.rank == source else None, source)
+        if loads:
+            self.registered.load(replace_placeholders(common_state, lambda number, _: tensors[number]), start)
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
-        self.installer.load_checkpoint(stored)
+        self.state_loader.load_checkpoint(stored)
 
     def restoring_variables(self) -> AbstractContextManager[None]:
-        """Return a context in which restoring the script's variables leaves the kept objects' states as they are."""
-        return preserving_states(self.kept)
+        """Return a context in which restoring the script's variables leaves the registered objects unchanged."""
+        return preserving_states(self.registered)
 
     def enter_loop(self, *, is_first_step: bool) -> None:
         """Begin to train in a loop; if all workers begin here (`is_first_step`), take its first snapshot together."""
@@ -258,37 +262,38 @@ class ShardedEngine(LoopEngine):
         self.interruption.needs_all_ranks = False  # the script may keep an evaluation's iterator
         if not self.loop.replay.is_on:
             self.loop.script.snapshot_before_step()
-            self.swap.begin_step()
-            self.ahead.before_step()
+            self.standby_swap.begin_step()
+            self.snapshot_overlap.before_step()
             self.unsharded_weights.before_step()
 
     def before_batches(self) -> None:
+        """Tell each component that the loop over a step's micro-batches begins."""
         self.block_buffers.open()
-        self.mixed_gradients.before_batches()
+        self.loss_weighting.before_batches()
         self.unsharded_weights.before_batches()
-        self.swap.before_batches()
-        self.first_round.before_batches()
-        self.served_check.before_batches()
-        self.ahead.before_batches()
+        self.standby_swap.before_batches()
+        self.standby_check.before_batches()
+        self.single_worker_recheck.before_batches()
+        self.snapshot_overlap.before_batches()
 
     def after_batch(self) -> None:
-        """Finish the communication of the batch just computed; raise PeerLost if a member has failed during it."""
+        """Finish the communication of the batch just computed; raise PeerLost if a worker has failed during it."""
         self.collectives.launch_posted()
-        self.mixed_gradients.after_batch()
+        self.loss_weighting.after_batch()
         self.unsharded_weights.after_batch()
-        self.ahead.after_batch()
+        self.snapshot_overlap.after_batch()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.batch_gradients.end_batch()
         if self.has_lost_member:
             raise PeerLost(self.member.newest_epoch())
-        self.served_check.after_batch()
-        self.first_round.after_batch()
+        self.single_worker_recheck.after_batch()
+        self.standby_check.after_batch()
 
     def pending_reads(self) -> list[PendingRead]:
-        return self.ahead.pending_reads()
+        return self.snapshot_overlap.pending_reads()
 
     def confirm_results(self) -> None:
-        """Raise PeerLost if a queued collective may have failed; all call this before reporting what came of it.
+        """Raise PeerLost if a queued collective may have failed. All workers call this before they use its result.
 
         In a loop over batches, also check that no other worker still waits to gather or reduce a block of the model.
         """
@@ -298,120 +303,128 @@ class ShardedEngine(LoopEngine):
 
     def side_reports(self) -> list[SideReport]:
         """Return what the workers add to their vote on a step's batches: whether the last snapshot has arrived."""
-        return [SideReport(self.shards.snapshots.note_arrival, self.ahead.learn)]
+        return [SideReport(self.shards.snapshots.note_arrival, self.snapshot_overlap.learn)]
 
     def agree(self) -> bool:
         """Count the workers' vote that a step's batches are done, and return true, without sending any message.
 
-        None is needed: after a failure, all workers begin the step again unless all are within its batches.
+        The replicated engine needs a message here. This engine doesn't: after a failure, all workers repeat the step
+        unless all are still within its batches.
         """
         self.loop.workers.agreements += 1
-        self.ahead.note_vote()
+        self.snapshot_overlap.note_vote()
         return True
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
-        """Free the gathered weights after a loop over batches; an abandoned step gets zero gradients to go on with."""
-        self.kept.reshard()
+        """Free the gathered weights after a step's batches; set zero gradients if a failure invalidated the step."""
+        self.registered.reshard()
         self.block_buffers.close()
-        self.first_round.after_batches()
+        self.standby_check.after_batches()
         self.unsharded_weights.after_batches()
-        self.headroom.note_peak()
+        self.memory_check.note_peak()
         if is_abandoned and self.gradients.sharded_sums is not None:
-            self.gradients.sharded_sums.give_zeros()
+            self.gradients.sharded_sums.set_zero_gradients()
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Prepare an optimizer to step the local shards as plain tensors, unless it needs unsharded parameters.
 
-        In a step that is rechecked, it also steps a sample of the neighbours' shards.
+        In a step that is rechecked, it also steps a sample of the peers' shards.
         """
         self.unsharded_weights.before_optimizer(optimizer)
         if optimizer in self.unsharded_steps:
             return
         callbacks = None
         if self.loop.is_in_step:
-            callbacks = self.collectives.communicate(lambda: self.neighbours.join_step(optimizer))
-        self.kept.by_row.begin(optimizer, callbacks)
+            callbacks = self.collectives.communicate(lambda: self.optimizer_recheck.join_step(optimizer))
+        self.registered.local_steps.begin(optimizer, callbacks)
 
     def agree_on_step(self) -> StepResult | None:
-        """Snapshot and commit the step; return None if a failure means that it is offered again.
+        """Commit the finished step by taking its snapshot. After a failure, recover, and return None to repeat it.
 
-        A step counts when all copies of its shards are complete.
+        A step is committed when all copies of its shards are complete.
         """
         loop = self.loop
         step = loop.present_step
         assert step is not None
-        self.kept.reshard()
+        self.registered.reshard()
         was_left = loop.status.is_left  # the script has left its loop within this step, as by `break`
         loop.status.is_left = False
         if step.whole and not loop.status.step_is_abandoned:
             try:
-                self.commit.snapshot_step(step, may_travel=not (was_left or self._num_repeats))
+                self.commit.snapshot_step(step, may_overlap=not (was_left or self._num_step_retries))
             except PeerLost:
                 loop.status.step_is_abandoned = True
         if loop.status.step_is_abandoned:
             can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
             # No standby joins a framework's step: it would inherit counters that the interrupted step has advanced.
-            with self.swap.possible_in(step if can_repeat and loop.kind.driver is not Driver.FRAMEWORK else None):
-                self.interruption.recover_behind_step()
+            with self.standby_swap.possible_in(
+                step if can_repeat and loop.kind.driver is not Driver.FRAMEWORK else None
+            ):
+                self.interruption.recover_after_step()
             if self.member.step != step.number:  # the recovery has gone back to an earlier step
                 if was_left:  # the script has left its loop, and won't take the step again
                     loop.script.return_to_step()
-                    raise self.endings.save_stranded()
+                    raise self.shutdown.save_after_unrepeatable_code()
                 loop.script.end_step(is_offered_again=True)
-                self._num_repeats += 1
+                self._num_step_retries += 1
                 return None
-            loop.present_step = step  # other members had all copies, so it counts after all
+            loop.present_step = step  # other workers had all copies, so it counts after all
         if step.whole:
-            self.ahead.note_step(step)
+            self.snapshot_overlap.note_step(step)
         loop.script.end_step(is_offered_again=False)
         loop.admission.lacks_values = False
-        self._num_repeats = 0
+        self._num_step_retries = 0
         return loop.close_step()
 
     def secure_step(self) -> None:
-        """Write the checkpoints that are due; after steps 1, 2, 4, 8... of a loop, look for tensors at risk.
+        """Write the checkpoints that are due. After steps 1, 2, 4, 8... of a loop, check for unprotected tensors.
 
-        These are tensors that the script carries between steps, but that no snapshot has.
+        These are tensors that the script uses across steps, but that no snapshot has, so a failure would lose them.
         """
         super().secure_step()
-        steps_here = self.member.step - self._first_step + 1
-        if steps_here.bit_count() == 1 and not self.has_vacancy:  # ever more rarely, as it takes a while
-            self.unkept.watch(self.shards.tensors(), refuses=steps_here == 1)
+        num_steps_in_loop = self.member.step - self._first_step + 1
+        # ever more rarely, as it takes a while
+        if num_steps_in_loop.bit_count() == 1 and not self.has_incomplete_group:
+            self.unregistered.watch(self.shards.tensors(), raises=num_steps_in_loop == 1)
             self.script_tensors.inspect()
 
-    # -- a committed step whose snapshot is still in transit ---------------------------------------------------
+    # -- a committed step whose snapshot is still in flight ---------------------------------------------------
 
     @property
     def has_pending_step(self) -> bool:
-        return self.ahead.pending is not None
+        return self.snapshot_overlap.pending is not None
 
     @property
     def num_final_lines(self) -> int:
         """The number of lines of the replay journal that no failure can take back: all before a pending step."""
-        return super().num_final_lines if self.ahead.pending is None else self.ahead.pending.num_lines
+        return (
+            super().num_final_lines
+            if self.snapshot_overlap.pending is None
+            else self.snapshot_overlap.pending.num_journal_lines
+        )
 
     def when_counted(self, write_events: Callable[[], None]) -> None:
         """Call `write_events` once the last step is final, which may have to wait for its snapshot."""
-        if self.ahead.pending is None:
+        if self.snapshot_overlap.pending is None:
             super().when_counted(write_events)
         else:
-            self.ahead.pending.events.append(write_events)
+            self.snapshot_overlap.pending.events.append(write_events)
 
     def wait_for_pending_step(self) -> None:
-        self.ahead.wait()
+        self.snapshot_overlap.wait()
 
     def forget_pending_step(self) -> None:
         """Undo a step whose snapshot has not arrived: the script's variables go back to that step's start."""
         if self.has_pending_step:
-            self.ahead.go_back()
+            self.snapshot_overlap.go_back()
             self.loop.script.return_to_step()
 
     # -- the job ends ------------------------------------------------------------------------------------------
 
     def save(self, timeout_s: float | None = None) -> None:
         """Save the state as the job stops, and note what to tell the user about resuming."""
-        if self.has_vacancy:  # a model-parallel group is incomplete, so the script can't save its model itself
-            self.endings.save_before_end()
+        if self.has_incomplete_group:  # a model-parallel group is incomplete, so the script can't save its model itself
+            self.shutdown.save_before_end()
             self.stop_advice = self.member.checkpoints.advice()
         elif self.save_together is None:
             super().save(timeout_s)
@@ -437,14 +450,15 @@ class ShardedEngine(LoopEngine):
 
     def may_stem_from_failure(self, error: BaseException | None) -> bool:
         """Return whether the script may have raised `error` only because a worker's failure gave it invalid values."""
-        is_of_script = isinstance(error, Exception) and not isinstance(error, ElasWaveError)
-        return is_of_script and self.interruption.has_spoiled_step()
+        is_script_error = isinstance(error, Exception) and not isinstance(error, ElasWaveError)
+        return is_script_error and self.interruption.has_invalidated_step()
 
     def close(self) -> None:
-        self.kept.by_row.close()
+        """Remove the engine's hooks from torch, and free its buffers."""
+        self.registered.local_steps.close()
         self.unsharded_steps.close()
         self.unsharded_weights.close()
-        self.mixed_gradients.close()
+        self.loss_weighting.close()
         self.gradients.close()
         self.block_buffers.close()
         self.shards.snapshots.memory.release()
@@ -455,19 +469,24 @@ class ShardedEngine(LoopEngine):
     @property
     def is_on_device(self) -> bool:
         """Whether some unit computes on an accelerator, even if its shards are offloaded."""
-        return any(unit.device != CPU for _, unit in self.kept.units)
+        return any(unit.device != CPU for _, unit in self.registered.units)
 
     def parameters_of_backward(self) -> list[torch.Tensor]:
         """Return the parameters that backward gives gradients: FSDP2's gathered ones, and those that aren't sharded."""
-        gathered = [part._unsharded_param for _, unit in self.kept.units for part in unit.fsdp_params]
-        return [*gathered, *(parameter for parameter in self.kept.parameters() if not self.kept.is_sharded(parameter))]
+        unsharded_params = [
+            fsdp_param._unsharded_param for _, unit in self.registered.units for fsdp_param in unit.fsdp_params
+        ]
+        return [
+            *unsharded_params,
+            *(parameter for parameter in self.registered.parameters() if not self.registered.is_sharded(parameter)),
+        ]
 
     def batch_weight(self) -> float | None:
         """Return the weight of the batch that the script computes; None if another worker counts that batch."""
         step = self.loop.present_step
         if step is None or not self.rounds.adds_gradients:
             return None
-        return self.mixed_gradients.batch_weight() if self.grid.mixes_gradients else step._weight
+        return self.loss_weighting.batch_weight() if self.grid.mixes_gradients else step._weight
 
     def digest_weights(self) -> Digests:
         """Return the digest of all weights, which was computed with the newest snapshot."""
@@ -480,15 +499,15 @@ class ShardedEngine(LoopEngine):
         return self.unsharded_tensors.gather(work)
 
     def free_gathered_weights(self) -> None:
-        self.kept.reshard()
+        self.registered.reshard()
 
     def after_evaluation(self) -> None:
-        self.kept.reshard()
+        self.registered.reshard()
 
     # -- communication; see `Collectives` ----------------------------------------------------------------------
 
     @property
-    def is_live(self) -> bool:
+    def can_communicate(self) -> bool:
         """Whether the other workers run the same code now, so that they answer this worker's collectives."""
         return (
             self.has_begun
@@ -497,8 +516,8 @@ class ShardedEngine(LoopEngine):
             and not self.member.has_finished
         )
 
-    def carried_groups(self) -> list[Group]:
-        return self.collectives.carried_groups()
+    def backend_groups(self) -> list[Group]:
+        return self.collectives.backend_groups()
 
     # -- a worker fails ----------------------------------------------------------------------------------------
 
@@ -506,7 +525,7 @@ class ShardedEngine(LoopEngine):
         self.interruption.note_failure()
 
     def abandon_step(self) -> bool:
-        """Mark the present step as invalid, so that it is repeated; return false if the script is in no step."""
+        """Mark the current step as invalid, so that it is repeated; return false if the script is in no step."""
         self.loop.status.step_is_abandoned |= self.loop.is_in_step
         return self.loop.is_in_step
 
@@ -521,25 +540,25 @@ class ShardedEngine(LoopEngine):
 
     @property
     def is_repeating_step(self) -> bool:
-        """Whether the next step is offered again after a failure, so that new members wait until it counts.
+        """Whether the next step is the retry of a failed one, so that new workers wait until it is committed.
 
-        This holds only once for a step: if workers keep failing in it, they must be replaced.
+        This holds only for the first retry: if workers keep failing in a step, they must be replaced.
         """
-        return self._num_repeats == 1 and self.headroom.fit is Fit.STEP and not self.has_vacancy
+        return self._num_step_retries == 1 and self.memory_check.fit is Fit.STEP and not self.has_incomplete_group
 
     @property
-    def has_vacancy(self) -> bool:
+    def has_incomplete_group(self) -> bool:
         """Whether the job waits for the replacement of a worker in a model-parallel group."""
-        return self.vacancy.is_open
+        return self.incomplete_groups.is_waiting
 
     def must_wait_for_workers(self) -> bool:
-        return self.vacancy.must_wait() or self.headroom.must_wait()
+        return self.incomplete_groups.must_wait() or self.memory_check.must_wait()
 
     def save_and_restart(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
-        self.endings.save_and_restart(why, num_coming, needs_all=needs_all)
+        self.shutdown.save_and_restart(why, num_coming, needs_all=needs_all)
 
     def save_before_end(self) -> str:
-        self.endings.save_before_end()
+        self.shutdown.save_before_end()
         return ""  # a committed snapshot lacks nothing
 
     # -- workers join and leave --------------------------------------------------------------------------------
@@ -561,29 +580,29 @@ class ShardedEngine(LoopEngine):
 
     def state_to_send(self) -> dict[str, Any]:
         """Return the state that all workers have in common, with placeholders for the sharded tensors."""
-        return self.shards.present_state().unsharded
+        return self.shards.present_state().common_state
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
-        """Adopt the position in the training that another worker has sent.
+        """Take over the step and data position that another worker has sent to this new worker.
 
-        This new worker gets its shard when it begins the next step together with the others.
+        This worker gets its shard when it begins the next step together with the others.
         """
         loop = self.loop
         adopt_position(loop, sent)
         loop.status.main_id = sent["main"]
-        self.num_shared = len(self.kept.objects)
+        self.num_shared = len(self.registered.objects)
 
     def patience_for_standby_s(self) -> float:
-        return self.swap.patience_s()
+        return self.standby_swap.patience_s()
 
     @property
     def is_step_under_way(self) -> bool:
-        return self.swap.is_under_way
+        return self.standby_swap.has_standby_joined
 
     def wait_for_copies(self) -> None:
-        """Wait until the neighbours have their copies of the newest snapshot, so that workers can leave. Collective."""
-        if not self.has_vacancy:
-            self.ahead.wait()
+        """Wait until the peers have their copies of the newest snapshot, so that workers can leave. Collective."""
+        if not self.has_incomplete_group:
+            self.snapshot_overlap.wait()
             self.commit.complete_copies()
 
     @property

@@ -16,7 +16,7 @@ from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.gathered_parameters import as_shards
 from elaswave.engines.sharded.master_weights import showing_masters
 from elaswave.engines.sharded.snapshots.flat_shards import packed
-from elaswave.engines.sharded.snapshots.frozen_weights import whole_digest
+from elaswave.engines.sharded.snapshots.frozen_weights import full_digest
 from elaswave.engines.sharded.snapshots.resharding import layout
 from elaswave.engines.sharded.snapshots.split_state import split_state, with_shard
 from elaswave.errors import ConfigError
@@ -24,7 +24,7 @@ from elaswave.state.checkpoint import kept_file
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.tensors import write
-from elaswave.state.placeholders import marked_leaves
+from elaswave.state.placeholders import tensor_infos_in
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
@@ -39,19 +39,19 @@ def save_shards(
     folder: Path,
     model: nn.Module,
     optimizers: Sequence[Optimizer],
-    others: Mapping[str, nn.Module] = NO_MODELS,
+    other_models: Mapping[str, nn.Module] = NO_MODELS,
     *,
     in_background: bool = True,
     on_complete: Callable[[], None] = lambda: None,
 ) -> None:
-    """Write a checkpoint of a kept model and its optimizers, without the frozen weights that are in their own files.
+    """Write a checkpoint of a model and its optimizers, without the frozen weights that are in their own files.
 
     Collective; it does nothing in a replay, or in a step that will be repeated. The worker that completes the
     checkpoint calls `on_complete`. If a worker fails while it writes in the background, the checkpoint is never
     complete, and `Checkpoints.of_script` names the step to save in its place.
 
     Args:
-        others: further kept models by name, such as a reference that follows the trained one.
+        other_models: further registered models by name, such as a reference that follows the trained one.
     """
     saver = cast(ShardSaver, engine.loop.saver)
     checkpoints = engine.member.checkpoints
@@ -66,8 +66,8 @@ def save_shards(
         checkpoints.of_script.due_step = None
         if saver.has_part:
             engine.unsharded_weights.adopt_changes()
-            with as_shards(), showing_masters(engine.kept.modules):
-                write_part = _copy_part(engine, folder, step, model, optimizers, others)
+            with as_shards(), showing_masters(engine.registered.modules):
+                write_part = _copy_shard_to_host(engine, folder, step, model, optimizers, other_models)
             saver.start_script_checkpoint(step, write_part, finish)
         if not in_background:
             finish_saves(engine)
@@ -84,37 +84,38 @@ def finish_saves(engine: "ShardedEngine") -> None:
     engine.collectives.communicate(saver.wait_for_script_checkpoints)
 
 
-def _copy_part(
+def _copy_shard_to_host(
     engine: "ShardedEngine",
     folder: Path,
     step: int,
     model: nn.Module,
     optimizers: Sequence[Optimizer],
-    others: Mapping[str, nn.Module],
+    other_models: Mapping[str, nn.Module],
 ) -> Callable[[], Outcome]:
-    """Copy this worker's shard to the host, and return a function that writes it."""
+    """Copy this worker's shard of a model and its optimizers to the host; return a function that writes it to disk."""
     member = engine.member
-    engine.kept.reshard()
+    engine.registered.reshard()
     digests = engine.shards.frozen_digests()
     parameters = dict(model.named_parameters(remove_duplicate=False))
     frozen = {name: digests[parameter] for name, parameter in parameters.items() if parameter in digests}
     weights = _state_without(model, digests)
-    other_states = {name: _state_without(other, digests) for name, other in others.items()}
-    kept = [weights, *(optimizer.state_dict() for optimizer in optimizers)]
-    state = split_state({"kept": kept, "frozen": frozen, "others": other_states}, engine.grid.degrees)
-    # A manifest's names begin with the index of the kept object, and the model is the first.
+    other_states = {name: _state_without(other, digests) for name, other in other_models.items()}
+    state_dicts = [weights, *(optimizer.state_dict() for optimizer in optimizers)]
+    state = split_state({"kept": state_dicts, "frozen": frozen, "others": other_states}, engine.grid.degrees)
+    # A manifest's names begin with the index of the registered object, and the model is the first.
     shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in parameters.items() if name in weights}
     manifest = member.checkpoints.manifest(member, step, 0, shapes)
-    own_part = engine.grid.part_of(engine.kept.rank)
-    writers = writers_of(member, engine.shards.committed().cut)
-    part = checkpoint_part(state.unsharded, state.leaves, engine.grid, own_part, writers, manifest)
+    own_shard_id = engine.grid.shard_id_of(engine.registered.rank)
+    writers = writers_of(member, engine.shards.committed().layout_epoch)
+    part = checkpoint_part(state.common_state, state.tensor_infos, engine.grid, own_shard_id, writers, manifest)
     return partial(write, part, {MASTER: packed(state.tensors)}, folder)
 
 
-def _state_without(model: nn.Module, left_out: Container[nn.Parameter]) -> dict[str, Any]:
+def _state_without(model: nn.Module, excluded: Container[nn.Parameter]) -> dict[str, Any]:
+    """Return a model's state dict without the `excluded` parameters."""
     weights = model.state_dict()
     for name, parameter in model.named_parameters(remove_duplicate=False):
-        if parameter in left_out:
+        if parameter in excluded:
             weights.pop(name, None)
     return weights
 
@@ -124,7 +125,7 @@ def load_shards(
     folder: Path,
     model: nn.Module,
     optimizers: Sequence[Optimizer],
-    others: Mapping[str, nn.Module] = NO_MODELS,
+    other_models: Mapping[str, nn.Module] = NO_MODELS,
 ) -> Callable[[], None]:
     """Load what any number of workers wrote by `save_shards`; each reads its own shard, and sends nothing.
 
@@ -133,11 +134,11 @@ def load_shards(
     units = units_of([model])
     stored = kept_file.read(folder, fills_marks=False)
     grid = grid_of(units)
-    leaves = marked_leaves(stored)
-    shard = read_flat_shard(folder, layout(leaves, grid), grid.part_of(dist.get_rank()))
-    state = with_shard(stored, leaves, shard, units, grid, dist.get_rank())
-    with showing_masters([model, *others.values()], are_written=True):
-        frozen = _load(folder, state, model, optimizers, others)
+    tensor_infos = tensor_infos_in(stored)
+    shard = read_flat_shard(folder, layout(tensor_infos, grid), grid.shard_id_of(dist.get_rank()))
+    state = with_shard(stored, tensor_infos, shard, units, grid, dist.get_rank())
+    with showing_masters([model, *other_models.values()], are_written=True):
+        frozen = _load(folder, state, model, optimizers, other_models)
     step = read_manifest(folder).step
 
     def check_frozen() -> None:
@@ -148,10 +149,10 @@ def load_shards(
 
 
 def load_unsharded(
-    folder: Path, model: nn.Module, optimizers: Sequence[Optimizer], others: Mapping[str, nn.Module] = NO_MODELS
+    folder: Path, model: nn.Module, optimizers: Sequence[Optimizer], other_models: Mapping[str, nn.Module] = NO_MODELS
 ) -> None:
     """Load what `save_shards` wrote into a model that isn't sharded."""
-    _check_frozen(folder, _load(folder, kept_file.read(folder), model, optimizers, others), whole_digest)
+    _check_frozen(folder, _load(folder, kept_file.read(folder), model, optimizers, other_models), full_digest)
 
 
 def _check_frozen(folder: Path, frozen: FrozenDigests, digest_of: Callable[[nn.Parameter], int | None]) -> None:
@@ -167,7 +168,7 @@ def _load(
     state: Mapping[str, Any],
     model: nn.Module,
     optimizers: Sequence[Optimizer],
-    others: Mapping[str, nn.Module],
+    other_models: Mapping[str, nn.Module],
 ) -> FrozenDigests:
     """Load a state into the models and optimizers, and return the digests of the frozen parameters that it lacks."""
     weights, *optimizer_states = state["kept"]
@@ -175,8 +176,8 @@ def _load(
     if differing := sorted({*weights, *frozen} ^ model.state_dict().keys()):
         raise ConfigError("checkpoint", str(folder), f"is of another model: only one of them has {differing[0]}")
     model.load_state_dict(weights, strict=False)
-    for name in others.keys() & state.get("others", {}).keys():
-        others[name].load_state_dict(state["others"][name], strict=False)
+    for name in other_models.keys() & state.get("others", {}).keys():
+        other_models[name].load_state_dict(state["others"][name], strict=False)
     for optimizer, optimizer_state in zip(optimizers, optimizer_states, strict=False):
         optimizer.load_state_dict(optimizer_state)
     parameters = model.named_parameters(remove_duplicate=False)

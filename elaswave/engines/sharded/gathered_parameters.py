@@ -13,9 +13,9 @@ from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, local_slice_of
 from elaswave.engines.sharded.fsdp.unit_collectives import without_gathers
-from elaswave.engines.sharded.master_weights import fill_from_owners
+from elaswave.engines.sharded.master_weights import all_gather_into
 from elaswave.errors import NotElastic
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
@@ -32,20 +32,20 @@ GATHERED_PARAMETERS = Patch(
 )
 NAME = "GatheredParameters"
 
-_open = dict[int, tuple[Any, torch.Tensor]]()  # by id: a sharded parameter, and its unsharded copy
+_gathered_by_id = dict[int, tuple[Any, torch.Tensor]]()  # by id: a sharded parameter, and its unsharded copy
 
 
 class _Gathered(DTensor):
     __slots__ = ()
 
     @classmethod
-    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # pyrefly: ignore
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # pyrefly: ignore
         """Run any torch function on the unsharded copies in place of the gathered parameters."""
-        args, kwargs = tree_map_only(cls, lambda parameter: _open[id(parameter)][1], (args, kwargs or {}))
-        return function(*args, **kwargs)
+        args, kwargs = tree_map_only(cls, lambda parameter: _gathered_by_id[id(parameter)][1], (args, kwargs or {}))
+        return func(*args, **kwargs)
 
     def full_tensor(self, **_: Any) -> torch.Tensor:
-        return _open[id(self)][1]
+        return _gathered_by_id[id(self)][1]
 
 
 def is_gathered(parameter: Any) -> bool:
@@ -58,7 +58,7 @@ def as_shards() -> Iterator[None]:
 
     The engine needs that for its own work, such as a recovery.
     """
-    parameters = [parameter for parameter, _ in _open.values() if is_gathered(parameter)]
+    parameters = [parameter for parameter, _ in _gathered_by_id.values() if is_gathered(parameter)]
     for parameter in parameters:
         parameter.__class__ = DTensor
     try:
@@ -80,52 +80,65 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     GATHERED_PARAMETERS.check()
     if main_modifies and engine.loop.status.is_computing:
         raise NotElastic(NAME, "modifier_rank", "changes weights within a batch", "do that between two steps")
-    wanted = {*map(id, parameters)} - _open.keys()
-    all_parts = [part for _, unit in engine.kept.units for part in unit.fsdp_params]
-    parts = [part for part in all_parts if id(part.sharded_param) in wanted]
-    in_use = [part for part in all_parts if id(part._unsharded_param) in wanted]  # FSDP2 has gathered these itself
-    unsharded = engine.unsharded_tensors.gather(lambda: _gather(engine, parts)) if parts else []
+    wanted_ids = {*map(id, parameters)} - _gathered_by_id.keys()
+    all_fsdp_params = [fsdp_param for _, unit in engine.registered.units for fsdp_param in unit.fsdp_params]
+    fsdp_params = [fsdp_param for fsdp_param in all_fsdp_params if id(fsdp_param.sharded_param) in wanted_ids]
+    # FSDP2 has gathered these itself
+    already_gathered = [fsdp_param for fsdp_param in all_fsdp_params if id(fsdp_param._unsharded_param) in wanted_ids]
+    unsharded_params = engine.unsharded_tensors.gather(lambda: _gather(engine, fsdp_params)) if fsdp_params else []
     units = [
-        unit for _, unit in engine.kept.units if all(id(part.sharded_param) in wanted for part in unit.fsdp_params)
+        unit
+        for _, unit in engine.registered.units
+        if all(id(fsdp_param.sharded_param) in wanted_ids for fsdp_param in unit.fsdp_params)
     ]
-    with without_gathers(engine.kept.modules, units):
-        for part, whole in zip(parts, unsharded, strict=True):
-            _open[id(part.sharded_param)] = part.sharded_param, whole
-            part.sharded_param.__class__ = _Gathered
+    with without_gathers(engine.registered.modules, units):
+        for fsdp_param, unsharded in zip(fsdp_params, unsharded_params, strict=True):
+            _gathered_by_id[id(fsdp_param.sharded_param)] = fsdp_param.sharded_param, unsharded
+            fsdp_param.sharded_param.__class__ = _Gathered
         try:
             yield
         finally:
-            for part in parts:
-                part.sharded_param.__class__ = DTensor
-                del _open[id(part.sharded_param)]
+            for fsdp_param in fsdp_params:
+                fsdp_param.sharded_param.__class__ = DTensor
+                del _gathered_by_id[id(fsdp_param.sharded_param)]
     if main_modifies:
-        in_use = [part for part in in_use if part._unsharded_param.untyped_storage().nbytes()]
-        _adopt_from_main(engine, [*parts, *in_use], [*unsharded, *(part._unsharded_param for part in in_use)])
+        already_gathered = [
+            fsdp_param for fsdp_param in already_gathered if fsdp_param._unsharded_param.untyped_storage().nbytes()
+        ]
+        _broadcast_from_main(
+            engine,
+            [*fsdp_params, *already_gathered],
+            [*unsharded_params, *(fsdp_param._unsharded_param for fsdp_param in already_gathered)],
+        )
 
 
-def _gather(engine: "ShardedEngine", parts: Sequence[Any]) -> list[nn.Parameter]:
+def _gather(engine: "ShardedEngine", fsdp_params: Sequence[Any]) -> list[nn.Parameter]:
     """Gather unsharded copies of the parameters, in the dtype in which the model computes."""
-    wholes = list[nn.Parameter]()
-    for part in parts:
-        sharded = part.sharded_param
-        values = torch.zeros(sharded.shape, dtype=part._unsharded_param.dtype, device=part.device)
-        part_of(values, sharded).copy_(local_shard_of(sharded))
-        wholes.append(nn.Parameter(values, sharded.requires_grad))
+    unsharded_params = list[nn.Parameter]()
+    for fsdp_param in fsdp_params:
+        sharded = fsdp_param.sharded_param
+        values = torch.zeros(sharded.shape, dtype=fsdp_param._unsharded_param.dtype, device=fsdp_param.device)
+        local_slice_of(values, sharded).copy_(local_shard_of(sharded))
+        unsharded_params.append(nn.Parameter(values, sharded.requires_grad))
         if sharded.requires_grad:
-            wholes[-1].register_hook(_refuse_gradient)
+            unsharded_params[-1].register_hook(_refuse_gradient)
 
     def fill(workers: CollectiveGroup) -> None:
-        for whole in wholes:
-            fill_from_owners(workers, [whole.data])
+        for unsharded in unsharded_params:
+            all_gather_into(workers, [unsharded.data])
 
-    activity = f"enters {NAME} with a parameter of shape {tuple(wholes[0].shape)}, and {len(parts) - 1} more"
+    activity = (
+        f"enters {NAME} with a parameter of shape {tuple(unsharded_params[0].shape)}, and {len(fsdp_params) - 1} more"
+    )
     engine.collectives.check_all_do(activity)
     engine.collectives.check_lockstep(activity)
-    engine.collectives.carry(parts[0].device, fill, "shards")
-    return wholes
+    engine.collectives.run_collective(fsdp_params[0].device, fill, "shards")
+    return unsharded_params
 
 
-def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequence[torch.Tensor]) -> None:
+def _broadcast_from_main(
+    engine: "ShardedEngine", fsdp_params: Sequence[Any], unsharded_params: Sequence[torch.Tensor]
+) -> None:
     """Copy the main worker's unsharded values into the local shards.
 
     Elements that haven't changed keep the higher precision of their shard.
@@ -133,15 +146,15 @@ def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequ
 
     def broadcast() -> None:
         group = engine.loop.workers.group
-        for part, whole in zip(parts, wholes, strict=True):
-            main_values = states.broadcast(group, None if group.rank else whole.data, 0, part.device)
-            shard = local_shard_of(part.sharded_param)
-            main_shard = part_of(main_values, part.sharded_param).to(shard.device)
+        for fsdp_param, unsharded in zip(fsdp_params, unsharded_params, strict=True):
+            main_values = states.broadcast(group, None if group.rank else unsharded.data, 0, fsdp_param.device)
+            shard = local_shard_of(fsdp_param.sharded_param)
+            main_shard = local_slice_of(main_values, fsdp_param.sharded_param).to(shard.device)
             shard.copy_(torch.where(shard.to(main_shard.dtype) == main_shard, shard, main_shard))
 
     engine.collectives.check_all_do(f"leaves {NAME}")
     engine.collectives.communicate(broadcast)
-    engine.kept.reshard()
+    engine.registered.reshard()
 
 
 def _refuse_gradient(_: torch.Tensor) -> NoReturn:

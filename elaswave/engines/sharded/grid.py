@@ -1,4 +1,4 @@
-"""Arranges the workers of a job in replicas, shards and model-parallel groups (pure).
+"""Arranges the workers of a job in replicas, shards and model-parallel groups, as a device mesh does (pure).
 
 A model-parallel group has as many workers as the least common multiple of `tp * cp` and `ep`. With context or expert
 parallelism, a group gets consecutive batches; if a step lacks some, their workers repeat one with a weight of zero. A
@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 ALL = "replicas shards partners"
-ALONG = ("partners", "shards", "replicas", "replicas shards", "shards partners", ALL)
+BASE_AXES = ("partners", "shards", "replicas", "replicas shards", "shards partners", ALL)
 WITHIN_GROUP = ("tensor", "context", "experts")
 ACROSS_GROUPS = ("dense shards", "expert shards", "batch shards", "dense", "batches")
 AXES_BY_NAME = {"cp": "context", "sp": "context", "ep": "experts"}  # of a mesh's dimensions
@@ -21,7 +21,7 @@ NOW_DIVIDED = "the checkpoint is of a run with another expert parallelism, or no
 
 
 class Degrees(NamedTuple):
-    """How many neighbouring workers divide a tensor before it is sharded: `experts` for experts, else `tensor`."""
+    """The degrees of model parallelism that split a tensor before FSDP2 shards it: `experts` or else `tensor`."""
 
     tensor: int = 1
     experts: int = 1
@@ -29,23 +29,24 @@ class Degrees(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """The arrangement of the workers into replicas, shards and model-parallel partners.
+    """The arrangement of the workers into replicas, shards and model-parallel groups.
 
-    In order of rank, partners are next to each other, and the shards of one replica come before the next replica.
+    In order of rank, the workers of a model-parallel group are adjacent, and the shards of one replica come before the
+    next replica. In the names of axes, "partners" is the axis within a model-parallel group.
 
     Attributes:
-        replicas: the number of workers that have the same part of the state.
+        replicas: the number of workers that have the same shard of the state, as in HSDP.
         shards: the number of model-parallel groups in a replica.
-        partners: the number of workers in such a group, which compute each layer together.
-        context: the number of pieces into which a group cuts the sequences of a batch.
-        experts: the number of neighbours among which the experts of a layer are divided.
+        mp_size: the number of workers in such a group, which compute each layer together.
+        context: the degree of context parallelism.
+        experts: the degree of expert parallelism.
         batches: the number of different batches that a group computes at once, as its experts span more workers than a
             batch does.
     """
 
     replicas: int = 1
     shards: int = 1
-    partners: int = 1
+    mp_size: int = 1
     context: int = 1
     experts: int = 1
     batches: int = 1
@@ -53,22 +54,22 @@ class Grid:
     @classmethod
     def of_one_group(cls, tensor: int, context: int, experts: int) -> "Grid":
         """Return the grid of a single model-parallel group with these degrees of parallelism."""
-        partners = math.lcm(tensor * context, experts)
-        return cls(1, 1, partners, context, experts, partners // (tensor * context))
+        mp_size = math.lcm(tensor * context, experts)
+        return cls(1, 1, mp_size, context, experts, mp_size // (tensor * context))
 
     @property
     def size(self) -> int:
-        return self.replicas * self.shards * self.partners
+        return self.replicas * self.shards * self.mp_size
 
     @property
-    def num_parts(self) -> int:
-        """The number of different parts of the state, which is the number of workers in one replica."""
-        return self.shards * self.partners
+    def replica_size(self) -> int:
+        """The number of workers in one replica, each of which has another shard of the state."""
+        return self.shards * self.mp_size
 
     @property
     def tensor(self) -> int:
         """The degree of tensor parallelism."""
-        return self.partners // (self.context * self.batches)
+        return self.mp_size // (self.context * self.batches)
 
     @property
     def degrees(self) -> Degrees:
@@ -82,25 +83,25 @@ class Grid:
     @property
     def mixes_gradients(self) -> bool:
         """Whether a worker's gradients come from the losses of others, too."""
-        return self.tensor < self.partners
+        return self.tensor < self.mp_size
 
     def num_addends(self, num_batches: int) -> int:
         """Return the most gradients that a step adds up for one parameter; exact sums leave room for so many."""
-        fewest_partners = min(self.degrees) if self.experts > 1 else self.tensor
-        return math.ceil(num_batches / self.batches) * self.partners // fewest_partners
+        smallest_degree = min(self.degrees) if self.experts > 1 else self.tensor
+        return math.ceil(num_batches / self.batches) * self.mp_size // smallest_degree
 
-    def divided_by(self, partners: int) -> "Grid":
-        """Return the grid in which the same workers share a tensor that is divided among `partners` neighbours."""
-        return Grid(self.replicas, self.num_parts // partners, partners)
+    def divided_by(self, mp_size: int) -> "Grid":
+        """Return the grid of the same workers for a tensor that model parallelism splits among `mp_size` ranks."""
+        return Grid(self.replicas, self.replica_size // mp_size, mp_size)
 
     def coordinates(self, rank: int) -> tuple[int, int, int]:
-        """Return the numbers of a rank's replica, shard and partner."""
-        group, partner = divmod(rank, self.partners)
-        return group // self.shards, group % self.shards, partner
+        """Return a rank's replica index, its shard index within the replica, and its model-parallel rank."""
+        group, mp_rank = divmod(rank, self.mp_size)
+        return group // self.shards, group % self.shards, mp_rank
 
-    def part_of(self, rank: int) -> int:
-        """Return the number of the part of the state that a rank holds."""
-        return rank % self.num_parts
+    def shard_id_of(self, rank: int) -> int:
+        """Return the id of the flat shard that a rank owns, which is its rank within its replica."""
+        return rank % self.replica_size
 
     # -- axes: the ways in which the workers of a process group may differ -----------------------------------------
 
@@ -112,7 +113,7 @@ class Grid:
     @property
     def all_axes(self) -> tuple[str, ...]:
         """The names of all axes along which this grid has process groups."""
-        return (*WITHIN_GROUP, *ALONG, *ACROSS_GROUPS) if self.exchanges_tokens else ALONG
+        return (*WITHIN_GROUP, *BASE_AXES, *ACROSS_GROUPS) if self.exchanges_tokens else BASE_AXES
 
     def shard_axes(self, num_shards: int) -> str:
         """Return the axes of the workers among which a tensor with so many shards is sharded.
@@ -121,42 +122,43 @@ class Grid:
         """
         if not self.exchanges_tokens:
             return "shards"
-        return "dense shards" if num_shards * self.tensor == self.num_parts else "expert shards"
+        return "dense shards" if num_shards * self.tensor == self.replica_size else "expert shards"
 
     @property
     def all_shard_axes(self) -> list[str]:
         """The axes along which dense layers are sharded and, with expert parallelism, those of the experts."""
         degrees = self.degrees if self.experts > 1 else [self.tensor]
-        return [self.shard_axes(self.num_parts // partners) for partners in degrees]
+        return [self.shard_axes(self.replica_size // mp_size) for mp_size in degrees]
 
     @property
-    def carried_axes(self) -> list[str]:
+    def backend_axes(self) -> list[str]:
         """The axes along which NCCL connects the workers: those that the engine and usual device meshes need."""
         data_axes = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
-        wanted = *self.all_shard_axes, "replicas", *self.inner_axes, *data_axes
+        needed_axes = *self.all_shard_axes, "replicas", *self.inner_axes, *data_axes
         # Axes that give the same groups are listed once, and groups of one worker are left out.
-        return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
+        return [*{self.stride(axes): axes for axes in needed_axes if self.stride(axes)[0] > 1}.values(), ALL]
 
     def stride(self, axes: str) -> tuple[int, int]:
-        """Return the size of a process group along some `axes`, and the distance between its ranks.
+        """Return the size of the process group along some `axes` of the device mesh, and the stride of its ranks.
 
-        `axes` name the ways in which its workers differ, such as "shards"; empty for a group of one.
+        `axes` name the ways in which its workers differ, such as "shards"; empty for a group of one. "partners" is the
+        axis within a model-parallel group.
         """
         workers_per_batch = self.tensor * self.context
         distance, span = {
             "": (self.size, self.size),
-            "partners": (1, self.partners),
-            "shards": (self.partners, self.num_parts),
-            "replicas": (self.num_parts, self.size),
-            "replicas shards": (self.partners, self.size),
-            "shards partners": (1, self.num_parts),
+            "partners": (1, self.mp_size),
+            "shards": (self.mp_size, self.replica_size),
+            "replicas": (self.replica_size, self.size),
+            "replicas shards": (self.mp_size, self.size),
+            "shards partners": (1, self.replica_size),
             ALL: (1, self.size),
             "tensor": (1, self.tensor),
             "context": (self.tensor, workers_per_batch),
             "experts": (1, self.experts),
-            "dense shards": (self.tensor, self.num_parts),
-            "expert shards": (self.experts, self.num_parts),
-            "batch shards": (workers_per_batch, self.num_parts),
+            "dense shards": (self.tensor, self.replica_size),
+            "expert shards": (self.experts, self.replica_size),
+            "batch shards": (workers_per_batch, self.replica_size),
             "dense": (self.tensor, self.size),
             "batches": (workers_per_batch, self.size),
         }[axes]
@@ -173,33 +175,39 @@ class Grid:
 
         In a job of one group, only its name tells a dimension within the group from one that grows with the job.
         """
-        candidates = ALONG
+        candidates = BASE_AXES
         if self.exchanges_tokens:
-            candidates = AXES_BY_NAME.get(name or "", "tensor"), "tensor", "replicas", *ACROSS_GROUPS, *reversed(ALONG)
+            candidates = (
+                AXES_BY_NAME.get(name or "", "tensor"),
+                "tensor",
+                "replicas",
+                *ACROSS_GROUPS,
+                *reversed(BASE_AXES),
+            )
         return next((axes for axes in candidates if self.stride(axes) == (size, distance)), "")
 
 
 @lru_cache(maxsize=16)
-def fit_grid(wanted: Grid, workers: int) -> Grid:
-    """Return the grid that comes closest to the script's, `wanted`, for another number of workers.
+def fit_grid(script_grid: Grid, workers: int) -> Grid:
+    """Return the grid for another number of workers that comes closest to the script's own.
 
-    If possible, no shard is larger than in `wanted`. No model-parallel group is left over.
+    If possible, no shard is larger than in `script_grid`. No model-parallel group is left over.
     """
-    num_groups = workers // wanted.partners
-    min_shards = num_groups if wanted.replicas == 1 else min(wanted.shards, num_groups)
+    num_groups = workers // script_grid.mp_size
+    min_shards = num_groups if script_grid.replicas == 1 else min(script_grid.shards, num_groups)
     shards = next(count for count in range(min_shards, num_groups + 1) if num_groups % count == 0)
-    return replace(wanted, replicas=num_groups // shards, shards=shards)
+    return replace(script_grid, replicas=num_groups // shards, shards=shards)
 
 
-def have_partners(ranks: Sequence[int], partners: int) -> list[bool]:
+def have_complete_groups(ranks: Sequence[int], mp_size: int) -> list[bool]:
     """Return for each rank whether its whole model-parallel group is among `ranks`."""
-    groups = [rank // partners for rank in ranks]
+    groups = [rank // mp_size for rank in ranks]
     sizes = Counter(groups)
-    return [sizes[group] == partners for group in groups]
+    return [sizes[group] == mp_size for group in groups]
 
 
-def lacking_ranks(ranks: Sequence[int], partners: int) -> list[list[int]]:
+def missing_ranks_by_group(ranks: Sequence[int], mp_size: int) -> list[list[int]]:
     """Return the missing ranks of each model-parallel group that is only partly among `ranks`."""
     present = {*ranks}
-    firsts = sorted({rank - rank % partners for rank in ranks})
-    return [*filter(None, (sorted({*range(first, first + partners)} - present) for first in firsts))]
+    first_ranks = sorted({rank - rank % mp_size for rank in ranks})
+    return [*filter(None, (sorted({*range(first, first + mp_size)} - present) for first in first_ranks))]

@@ -18,11 +18,11 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.base.allocation import scratch
 from elaswave.base.device import CPU
-from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, on_mesh, rows_of
-from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory, point_to
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, on_mesh, shard_rows
+from elaswave.engines.sharded.fsdp.held_tensors import make_alias_of, storage_and_offset
 from elaswave.engines.sharded.fsdp.in_place import free_parameter
 from elaswave.engines.sharded.fsdp.meshes import mesh_info_of
-from elaswave.engines.sharded.fsdp.units import buckets_by_model, trained_parts
+from elaswave.engines.sharded.fsdp.units import buckets_by_model, trained_params
 from elaswave.engines.sharded.memory.mapped_loading import source_regions
 from elaswave.state.mapped_tensors import regions_of
 from elaswave.state.numerics.collectives import CollectiveGroup
@@ -35,7 +35,7 @@ _by_weight: "WeakValueDictionary[int, Master]" = WeakValueDictionary()
 
 
 class Master:
-    """The sharded master of one parameter, whose unsharded weight is `whole`.
+    """The sharded master weight of one parameter, whose full weight on this worker is `unsharded`.
 
     Its shard is a view of that weight, unless it has another dtype or device.
 
@@ -43,39 +43,41 @@ class Master:
         is_stale: the master has changed, and the unsharded weight lacks the shards of the other workers.
     """
 
-    def __init__(self, whole: nn.Parameter, mesh_info: Any, device: torch.device, *, bf16: bool, offload: bool) -> None:
-        """Move the weight `whole` to `device`, and make its master from this worker's shard of it.
+    def __init__(
+        self, unsharded: nn.Parameter, mesh_info: Any, device: torch.device, *, bf16: bool, offload: bool
+    ) -> None:
+        """Move the weight `unsharded` to `device`, and make its master from this worker's shard of it.
 
         Args:
             mesh_info: FSDP2's description of the workers that share the master.
             bf16: the weight becomes bfloat16; its master is float32 if it is trained.
             offload: the master lies on the host.
         """
-        given = whole.data
-        is_narrowed = bf16 and given.is_floating_point()
-        self.whole = whole
-        self._unsharded_param = whole  # FSDP2's name for it, which the engine reads
+        original = unsharded.data
+        is_cast_to_bf16 = bf16 and original.is_floating_point()
+        self.unsharded = unsharded
+        self._unsharded_param = unsharded  # FSDP2's name for it, which the engine reads
         self.mesh_info = mesh_info
         self.device = CPU if offload else device
         self.is_stale = True
-        self._dtype = torch.float32 if is_narrowed and whole.requires_grad else given.dtype
-        self._is_trained = whole.requires_grad
-        whole.data = given.to(device, torch.bfloat16 if is_narrowed else given.dtype).contiguous()
-        self.sharded_param: Any = nn.Parameter(self._new_shard(), whole.requires_grad)
+        self._dtype = torch.float32 if is_cast_to_bf16 and unsharded.requires_grad else original.dtype
+        self._is_trained = unsharded.requires_grad
+        unsharded.data = original.to(device, torch.bfloat16 if is_cast_to_bf16 else original.dtype).contiguous()
+        self.sharded_param: Any = nn.Parameter(self._new_shard(), unsharded.requires_grad)
         self._version = self.sharded_param._version
         if not self.is_view:
-            local_shard_of(self.sharded_param).copy_(self._shard_in(given))
-        _by_weight[id(whole)] = self
+            local_shard_of(self.sharded_param).copy_(self._local_slice(original))
+        _by_weight[id(unsharded)] = self
 
-    def _shard_in(self, whole: torch.Tensor) -> torch.Tensor:
+    def _local_slice(self, unsharded: torch.Tensor) -> torch.Tensor:
         """Return a view of this worker's shard of an unsharded tensor."""
-        rows = rows_of(len(whole), self.mesh_info.shard_mesh_size, self.mesh_info.shard_mesh_rank)
-        return whole.data[rows.start : rows.stop]
+        rows = shard_rows(len(unsharded), self.mesh_info.shard_mesh_size, self.mesh_info.shard_mesh_rank)
+        return unsharded.data[rows.start : rows.stop]
 
     def _new_shard(self) -> DTensor:
         """Return this worker's shard of the unsharded weight as a DTensor, and set the sizes that FSDP2 would have."""
-        shape = self.whole.shape
-        shard = self._shard_in(self.whole).to(self.device, self._dtype)
+        shape = self.unsharded.shape
+        shard = self._local_slice(self.unsharded).to(self.device, self._dtype)
         self.sharded_size = shard.shape
         self.padded_sharded_param_size = _padded_shard(shape, self.mesh_info.shard_mesh_size)
         return on_mesh(shard, shape, self.mesh_info.mesh)
@@ -83,48 +85,50 @@ class Master:
     @property
     def is_view(self) -> bool:
         """Whether the master's shard shares its memory with the unsharded weight."""
-        return place_in_memory(local_shard_of(self.sharded_param)) == place_in_memory(self._shard_in(self.whole))
+        return storage_and_offset(local_shard_of(self.sharded_param)) == storage_and_offset(
+            self._local_slice(self.unsharded)
+        )
 
     def reshard_for(self, mesh_info: Any) -> None:
-        """Reshard the master in place for other members, from the values of the unsharded weight."""
+        """Reshard the master in place for other workers, from the values of the unsharded weight."""
         self.mesh_info = mesh_info
         self.sharded_param.grad = None
-        point_to(self.sharded_param, self._new_shard())
+        make_alias_of(self.sharded_param, self._new_shard())
 
-    def publish(self) -> None:
+    def copy_to_weight(self) -> None:
         """Copy the changed master into this worker's shard of the unsharded weight, and mark that weight as stale."""
         self.is_stale = True
         self._version = self.sharded_param._version
         if not self.is_view:
-            self._shard_in(self.whole).copy_(local_shard_of(self.sharded_param))
+            self._local_slice(self.unsharded).copy_(local_shard_of(self.sharded_param))
 
     def adopt_changes(self) -> None:
-        """Copy the elements that the script has changed in the unsharded weight into the master.
+        """Copy the elements that the script has modified in the unsharded weight into its sharded master weight.
 
-        The other elements keep their higher precision. If the script has changed the master itself, that is published
-        instead.
+        The other elements keep their higher precision. If the script has changed the master itself, that is copied into
+        the weight instead.
         """
         if self.sharded_param._version != self._version:  # through the groups of an optimizer
-            self.publish()
+            self.copy_to_weight()
         elif not self.is_view:
             shard = local_shard_of(self.sharded_param)
-            of_unsharded = self._shard_in(self.whole).to(shard.device)
-            shard.copy_(torch.where(shard.to(of_unsharded.dtype) == of_unsharded, shard, of_unsharded))
+            weight_slice = self._local_slice(self.unsharded).to(shard.device)
+            shard.copy_(torch.where(shard.to(weight_slice.dtype) == weight_slice, shard, weight_slice))
 
     def assign(self, value: torch.Tensor) -> None:
         """Set both the unsharded weight and the master from an unsharded tensor."""
-        self.whole.data.copy_(value.detach())
-        local_shard_of(self.sharded_param).copy_(self._shard_in(value))
+        self.unsharded.data.copy_(value.detach())
+        local_shard_of(self.sharded_param).copy_(self._local_slice(value))
 
-    def follow_freezing(self) -> None:
+    def sync_requires_grad(self) -> None:
         """Give the unsharded weight and the master the same `requires_grad`, following the one that has changed.
 
         The script freezes the unsharded weight, and a state that is loaded freezes the master.
         """
-        if self.whole.requires_grad != self.sharded_param.requires_grad:
-            self.whole.requires_grad_(not self._is_trained)
+        if self.unsharded.requires_grad != self.sharded_param.requires_grad:
+            self.unsharded.requires_grad_(not self._is_trained)
             self.sharded_param.requires_grad_(not self._is_trained)
-        self._is_trained = self.whole.requires_grad
+        self._is_trained = self.unsharded.requires_grad
 
 
 class Bucket:
@@ -135,67 +139,73 @@ class Bucket:
     def __init__(self, masters: Sequence[Master]) -> None:
         self.fsdp_params = masters
         self.mesh_info = masters[0].mesh_info
-        self.device = masters[0].whole.device
+        self.device = masters[0].unsharded.device
 
     def reshard(self) -> None:
         """Bring the masters' `requires_grad` up to date; the engine calls this before it reads the masters."""
         for master in self.fsdp_params:
-            master.follow_freezing()
+            master.sync_requires_grad()
 
-    def packed(self, gradients: Mapping[Master, torch.Tensor]) -> torch.Tensor:
+    def pack_gradients(self, gradients: Mapping[Master, torch.Tensor]) -> torch.Tensor:
         """Pack gradients into a row for each shard, as FSDP2 does to reduce them; zeros stand for missing gradients."""
         shards = self.mesh_info.shard_mesh_size
-        trained = trained_parts(self)
-        widths = [master.padded_sharded_param_size.numel() for master in trained]
-        rows = scratch(shards * sum(widths), trained[0].whole.dtype, self.device).zero_().view(shards, -1)
-        for master, columns in zip(trained, rows.split(widths, 1), strict=True):
+        trained = trained_params(self)
+        shard_sizes = [master.padded_sharded_param_size.numel() for master in trained]
+        buffer = scratch(shards * sum(shard_sizes), trained[0].unsharded.dtype, self.device).zero_().view(shards, -1)
+        for master, buffer_slice in zip(trained, buffer.split(shard_sizes, 1), strict=True):
             if master in gradients:
-                for in_columns, in_gradient in _same_elements(columns, gradients[master].to_dense().contiguous()):
-                    in_columns.copy_(in_gradient)
-        return rows
+                for in_buffer, in_gradient in _matching_views(buffer_slice, gradients[master].to_dense().contiguous()):
+                    in_buffer.copy_(in_gradient)
+        return buffer
 
 
 def add_masters(
-    model: nn.Module, mesh: DeviceMesh, left_out: Container[nn.Parameter], *, bf16: bool, offload: bool
+    model: nn.Module, mesh: DeviceMesh, excluded: Container[nn.Parameter], *, bf16: bool, offload: bool
 ) -> None:
     """Move a model's parameters to the mesh's device, one at a time, and give them sharded master weights.
 
-    Nothing is sent. Parameters that are `left_out` get none; for `bf16` and `offload`, see `Master`.
+    Nothing is sent. Parameters that are `excluded` get none; for `bf16` and `offload`, see `Master`.
     """
-    wholes = [whole for whole in model.parameters() if whole not in left_out and master_of(whole) is None]
-    if not wholes:
+    unsharded_tensors = [
+        unsharded for unsharded in model.parameters() if unsharded not in excluded and master_of(unsharded) is None
+    ]
+    if not unsharded_tensors:
         return
     mesh_info, device = mesh_info_of(mesh)
-    by_kind = dict[tuple[bool, torch.dtype], list[Master]]()
-    for whole, region in zip(wholes, regions_of(wholes), strict=True):
-        dtype_in_file = whole.dtype
-        master: Any = Master(whole, mesh_info, device, bf16=bf16, offload=offload)
+    by_trainability_and_dtype = dict[tuple[bool, torch.dtype], list[Master]]()
+    for unsharded, region in zip(unsharded_tensors, regions_of(unsharded_tensors), strict=True):
+        dtype_in_file = unsharded.dtype
+        master: Any = Master(unsharded, mesh_info, device, bf16=bf16, offload=offload)
         if region is not None and master.sharded_param.dtype == dtype_in_file:
             source_regions[master] = region
-        by_kind.setdefault((whole.requires_grad, whole.dtype), []).append(master)
-    limit = min(BUCKET_MAX, max(BUCKET_MIN, sum(whole.numel() for whole in wholes) // BUCKETS))
-    buckets = [Bucket(masters) for of_kind in by_kind.values() for masters in _runs(of_kind, limit)]
+        by_trainability_and_dtype.setdefault((unsharded.requires_grad, unsharded.dtype), []).append(master)
+    limit = min(BUCKET_MAX, max(BUCKET_MIN, sum(unsharded.numel() for unsharded in unsharded_tensors) // BUCKETS))
+    buckets = [
+        Bucket(masters)
+        for similar_masters in by_trainability_and_dtype.values()
+        for masters in _split_into_buckets(similar_masters, limit)
+    ]
     buckets_by_model.setdefault(model, []).extend(buckets)
 
 
-def _runs(masters: Sequence[Master], limit: int) -> list[list[Master]]:
-    """Split the masters into consecutive runs of at most `limit` elements; a larger master is a run by itself."""
-    runs = list[list[Master]]()
-    room = -1  # so that the first master begins a run
+def _split_into_buckets(masters: Sequence[Master], limit: int) -> list[list[Master]]:
+    """Split the masters in order into buckets of at most `limit` elements; a larger master gets its own."""
+    buckets = list[list[Master]]()
+    capacity_left = -1  # so that the first master begins a bucket
     for master in masters:
-        if master.whole.numel() > room:
-            runs.append([])
-            room = limit
-        runs[-1].append(master)
-        room -= master.whole.numel()
-    return runs
+        if master.unsharded.numel() > capacity_left:
+            buckets.append([])
+            capacity_left = limit
+        buckets[-1].append(master)
+        capacity_left -= master.unsharded.numel()
+    return buckets
 
 
 def remove_masters(model: nn.Module) -> None:
     """Free a model's master weights after its training, which leaves it a plain unsharded model."""
     for bucket in buckets_by_model.pop(model, ()):
         for master in bucket.fsdp_params:
-            del _by_weight[id(master.whole)]
+            del _by_weight[id(master.unsharded)]
             free_parameter(master, master.device)
 
 
@@ -215,37 +225,42 @@ def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -
 
     With `are_written`, the masters are copied into the unsharded weights at its end.
     """
-    tables = [module._parameters for model in models if _by_weight for module in model.modules()]
-    places = [(table, name, master) for table in tables for name in table if (master := master_of(table[name]))]
-    for table, name, master in places:
-        table[name] = master.sharded_param
+    parameter_dicts = [module._parameters for model in models if _by_weight for module in model.modules()]
+    slots = [
+        (parameters, name, master)
+        for parameters in parameter_dicts
+        for name in parameters
+        if (master := master_of(parameters[name]))
+    ]
+    for parameters, name, master in slots:
+        parameters[name] = master.sharded_param
     try:
         yield
     finally:
-        for table, name, master in places:
-            table[name] = master.whole
+        for parameters, name, master in slots:
+            parameters[name] = master.unsharded
             if are_written:
-                master.publish()
+                master.copy_to_weight()
 
 
-def fill_from_owners(workers: CollectiveGroup, wholes: Sequence[torch.Tensor]) -> None:
+def all_gather_into(workers: CollectiveGroup, unsharded_tensors: Sequence[torch.Tensor]) -> None:
     """Fill unsharded tensors of one dtype with the local shards of all workers, by an all-gather.
 
     This worker's own shard stays, even if the gather fails.
     """
     if workers.size == 1:
         return
-    widths = [_padded_shard(whole.shape, workers.size).numel() for whole in wholes]
-    own_row = scratch(sum(widths), wholes[0].dtype, wholes[0].device).zero_()
-    for whole, piece in zip(wholes, own_row.split(widths), strict=True):
-        elements = whole.view(-1)[workers.rank * len(piece) :][: len(piece)]
-        piece[: len(elements)].copy_(elements)
-    rows = scratch(workers.size * len(own_row), own_row.dtype, own_row.device).view(workers.size, -1)
-    workers.all_gather(own_row, rows.view(-1))
-    rows[workers.rank].copy_(own_row)
-    for whole, columns in zip(wholes, rows.split(widths, 1), strict=True):
-        for in_columns, in_whole in _same_elements(columns, whole):
-            in_whole.copy_(in_columns)
+    shard_sizes = [_padded_shard(unsharded.shape, workers.size).numel() for unsharded in unsharded_tensors]
+    local_buffer = scratch(sum(shard_sizes), unsharded_tensors[0].dtype, unsharded_tensors[0].device).zero_()
+    for unsharded, local_slice in zip(unsharded_tensors, local_buffer.split(shard_sizes), strict=True):
+        elements = unsharded.view(-1)[workers.rank * len(local_slice) :][: len(local_slice)]
+        local_slice[: len(elements)].copy_(elements)
+    buffer = scratch(workers.size * len(local_buffer), local_buffer.dtype, local_buffer.device).view(workers.size, -1)
+    workers.all_gather(local_buffer, buffer.view(-1))
+    buffer[workers.rank].copy_(local_buffer)
+    for unsharded, buffer_slice in zip(unsharded_tensors, buffer.split(shard_sizes, 1), strict=True):
+        for in_buffer, in_tensor in _matching_views(buffer_slice, unsharded):
+            in_tensor.copy_(in_buffer)
 
 
 def _padded_shard(shape: torch.Size, shards: int) -> torch.Size:
@@ -253,10 +268,10 @@ def _padded_shard(shape: torch.Size, shards: int) -> torch.Size:
     return torch.Size([math.ceil(shape[0] / shards), *shape[1:]])
 
 
-def _same_elements(columns: torch.Tensor, whole: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield pairs of views of the same elements: in a buffer with a padded shard in each row, and in `whole`."""
-    width = columns.shape[1]
-    num_full, rest = divmod(whole.numel(), width or 1)
-    yield columns[:num_full], whole.view(-1)[: num_full * width].view(num_full, width)
+def _matching_views(buffer_slice: torch.Tensor, unsharded: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield pairs of views of the same elements: in a buffer with a padded shard in each row, and in `unsharded`."""
+    shard_size = buffer_slice.shape[1]
+    num_full, rest = divmod(unsharded.numel(), shard_size or 1)
+    yield buffer_slice[:num_full], unsharded.view(-1)[: num_full * shard_size].view(num_full, shard_size)
     if rest:
-        yield columns[num_full, :rest], whole.view(-1)[-rest:]
+        yield buffer_slice[num_full, :rest], unsharded.view(-1)[-rest:]

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.base.device import CPU
-from elaswave.engines.sharded.collectives.fsdp_collectives import Gather, Reduce
-from elaswave.engines.sharded.component import EnginePart
-from elaswave.engines.sharded.fsdp.meshes import Meshes, context_of, find_unkept_and_meshes, grid_of
+from elaswave.engines.sharded.collectives.fsdp_collectives import FSDPAllGather, FSDPReduceScatter
+from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.fsdp.meshes import Meshes, context_of, find_unregistered_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import (
     accumulate_within_batch,
     pack_gradients_unwidened,
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class ShardedModels(EnginePart):
+class ShardedModels(EngineComponent):
     """The link between the script's FSDP2 units and the engine."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -34,19 +34,21 @@ class ShardedModels(EnginePart):
         self.meshes = Meshes()
 
     def connect(self) -> None:
-        """Check the kept models and optimizers before a training loop, and learn their device meshes.
+        """Check the registered models and optimizers before a training loop, and learn their device meshes.
 
         The collectives of new FSDP2 units (parameters that are gathered together) are routed through the engine.
         """
         engine = self._engine
-        kept = engine.kept
-        known_units = {id(unit) for _, unit in kept.units}
-        kept.units = units_of(kept.modules)
-        engine.collectives.for_shapes(kept.module_states.probe)(kept.modules)
+        registered = engine.registered
+        known_units = {id(unit) for _, unit in registered.units}
+        registered.units = units_of(registered.modules)
+        engine.collectives.for_shapes(registered.module_states.probe)(registered.modules)
         self._check_optimizers()
         self._record_grid()
-        module_names = block_names(kept.modules)
-        new_units = [pair for pair in kept.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)]
+        module_names = block_names(registered.modules)
+        new_units = [
+            pair for pair in registered.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)
+        ]
         for module, unit in new_units:
             self._route_collectives(module, unit, module_names[module])
         for module, _ in new_units:  # only now, as a module may have a second unit for its experts
@@ -54,28 +56,28 @@ class ShardedModels(EnginePart):
             module.reshard()
 
     def _check_optimizers(self) -> None:
-        """Raise ConfigError if a kept optimizer trains no parameter of a kept model."""
-        kept = self._engine.kept
-        names = kept.names_by_id()
-        for optimizer in kept.optimizers:
+        """Raise ConfigError if a registered optimizer trains no parameter of a registered model."""
+        registered = self._engine.registered
+        names = registered.names_by_id()
+        for optimizer in registered.optimizers:
             if not any(id(parameter) in names for group in optimizer.param_groups for parameter in group["params"]):
                 why = "trains no parameter of a kept model: make it after the calls of fully_shard"
                 raise ConfigError("job.keep", type(optimizer).__name__, why)
 
     def _record_grid(self) -> None:
-        """Learn the script's device meshes and its grid of workers; raise NotElastic if a sharded model is not kept."""
+        """Record the script's device meshes and grid; raise NotElastic if a sharded model is not registered."""
         engine = self._engine
-        kept = engine.kept
+        registered = engine.registered
         if self._member.training_index and not engine.has_begun:  # free the models of earlier trainings
             gc.unfreeze()
             gc.collect()
-        unkept_name, meshes = find_unkept_and_meshes(kept.units)
-        if unkept_name:
+        unregistered_name, meshes = find_unregistered_and_meshes(registered.units)
+        if unregistered_name:
             reason = "is sharded, but not kept"
             remedy = "call job.keep with it, too; or delete it, if its training is over"
-            raise NotElastic("job.keep", unkept_name, reason, remedy)
-        grid = grid_of(kept.units, context_of(meshes, kept.units))
-        self.meshes.learn(meshes, kept.units, grid)
+            raise NotElastic("job.keep", unregistered_name, reason, remedy)
+        grid = grid_of(registered.units, context_of(meshes, registered.units))
+        self.meshes.learn(meshes, registered.units, grid)
         if not engine.has_begun:
             engine.script_grid = grid
             engine.rounds.adopt(grid)
@@ -83,41 +85,43 @@ class ShardedModels(EnginePart):
     def _route_collectives(self, module: Any, unit: Unit, name: str) -> None:
         """Route the gathers and reductions of an FSDP2 unit through the engine."""
         engine = self._engine
-        reduce = Reduce(unit, partial(self._add_gradients, name), engine.block_buffers, self.is_batch_worthless)
+        reduce = FSDPReduceScatter(
+            unit, partial(self._add_gradients, name), engine.block_buffers, self.is_batch_discarded
+        )
         if engine.syncs_within_batch.isdisjoint(unit.modules):
             reduce_each_batch(unit)
             if unit.device == CPU:
-                skip_gathers(unit, self.is_batch_worthless)
+                skip_gathers(unit, self.is_batch_discarded)
             elif self._member.is_exact:
                 pack_gradients_unwidened(unit)
         else:
             accumulate_within_batch(unit)
-        if unit.mesh_info.is_spmd_mesh and module in engine.kept.modules:
+        if unit.mesh_info.is_spmd_mesh and module in engine.registered.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
-        replace_collectives(unit, Gather(engine, module, name), reduce, reduce.alone)
+        replace_collectives(unit, FSDPAllGather(engine, module, name), reduce, reduce.after_reduction)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
         module.set_reduce_scatter_unused_params(True)  # otherwise the buffer's layout would depend on the batch
 
-    def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
-        """Add the gradients that backward has made for an FSDP2 unit to the step's sums; `Reduce` calls this.
+    def _add_gradients(self, name: str, unit: Unit, flat_gradients: torch.Tensor) -> bool:
+        """Add an FSDP2 unit's gradients of one backward pass to the step's sums; `FSDPReduceScatter` calls this.
 
-        `name` is that of the unit's module, and `rows` has a row for each shard. Return whether the script is kept from
-        reading the unit's `.grad`.
+        `name` is that of the unit's module, and `flat_gradients` has a row for each shard. Return whether reading the
+        unit's `.grad` will raise an error.
         """
         engine = self._engine
         if (sums := engine.gradients.sharded_sums) is None:
             return False
         engine.collectives.check_lockstep(f"reduces the gradients of {name}")
-        is_hidden = sums.expect(unit, counts=engine.is_live)
-        if engine.is_live:
-            engine.gradients.add_to_batch_digest(rows)
+        is_grad_guarded = sums.expect(unit, is_step_valid=engine.can_communicate)
+        if engine.can_communicate:
+            engine.gradients.add_to_batch_digest(flat_gradients)
             if not engine.rounds.is_recheck:
-                sums.add(unit, rows)
+                sums.add(unit, flat_gradients)
         else:
             sums.drop_totals()
-        engine.ahead.after_collective()
-        return is_hidden
+        engine.snapshot_overlap.after_collective()
+        return is_grad_guarded
 
-    def is_batch_worthless(self) -> bool:
+    def is_batch_discarded(self) -> bool:
         """Return whether the script is in a batch whose results are discarded: in a replay, or after a failure."""
-        return not self._engine.is_live and self._loop.status.open_batch is not None
+        return not self._engine.can_communicate and self._loop.status.open_batch is not None

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.fsdp.held_tensors import memory_of
+from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
 from elaswave.engines.sharded.master_weights import showing_masters
 from elaswave.script.kept import is_sharded
 
@@ -24,41 +24,46 @@ STATE_HOOKS = Patch(
     switch="Only for a sharded model with such hooks; convert its state outside of `state_dict()` instead.",
 )
 
-HOOK_TABLES = ("_state_dict_hooks", "_load_state_dict_pre_hooks")
-MARK = "is_without_hooks"  # attribute of such a state; older checkpoints have what the hooks have made
+HOOK_ATTRIBUTES = ("_state_dict_hooks", "_load_state_dict_pre_hooks")
+WITHOUT_HOOKS_FLAG = "is_without_hooks"  # attribute of such a state; older checkpoints have what the hooks have made
 
 
 class ModuleStates:
-    """Takes and loads the states of kept modules, without the hooks that gather or copy sharded parameters.
+    """Takes and loads the states of registered modules, without the hooks that gather or copy sharded parameters.
 
     Hooks that only rename stay in effect, and so do torch's own.
     """
 
     def __init__(self) -> None:
-        self._hooked = dict[nn.Module, list[nn.Module]]()  # per kept module, the submodules whose hooks are hidden
+        # per registered module, the submodules whose hooks are hidden
+        self._modules_with_hidden_hooks = dict[nn.Module, list[nn.Module]]()
 
     def probe(self, modules: Sequence[nn.Module]) -> None:
         """Find the modules whose `state_dict()` hooks gather or copy sharded parameters, to hide those hooks later."""
         for module in modules:
-            hooked = [part for part in module.modules() if any(_foreign_hooks(part, table) for table in HOOK_TABLES)]
-            if not hooked or module in self._hooked:
+            hooked = [
+                submodule
+                for submodule in module.modules()
+                if any(_non_torch_hooks(submodule, hook_attribute) for hook_attribute in HOOK_ATTRIBUTES)
+            ]
+            if not hooked or module in self._modules_with_hidden_hooks:
                 continue
-            with_hooks = _sharded_memories(self.state_of(module))
+            storages_with_hooks = _sharded_storage_keys(self.state_of(module))
             STATE_HOOKS.check()
-            self._hooked[module] = hooked  # from now on `state_of` hides the hooks
-            if with_hooks == _sharded_memories(self.state_of(module)):
-                self._hooked[module] = []  # the hooks change no sharded tensor, so they stay
+            self._modules_with_hidden_hooks[module] = hooked  # from now on `state_of` hides the hooks
+            if storages_with_hooks == _sharded_storage_keys(self.state_of(module)):
+                self._modules_with_hidden_hooks[module] = []  # the hooks change no sharded tensor, so they stay
 
-    def state_of(self, kept_object: Any) -> Any:
-        """Return a kept object's `state_dict()`. A module's state may contain its parameters themselves, undetached."""
-        if not isinstance(kept_object, nn.Module):
-            return kept_object.state_dict()
+    def state_of(self, stateful: Any) -> Any:
+        """Return a registered object's `state_dict()`. That of a module may contain its undetached parameters."""
+        if not isinstance(stateful, nn.Module):
+            return stateful.state_dict()
         # Detaching a sharded parameter takes longer than all else. A module's own method may lack that option.
-        is_of_torch = getattr(kept_object.state_dict, "__func__", None) is nn.Module.state_dict
-        with self.hooks_hidden(kept_object), showing_masters([kept_object]), torch.no_grad():
-            state = kept_object.state_dict(keep_vars=True) if is_of_torch else kept_object.state_dict()
-        if self._hooked.get(kept_object):
-            setattr(state, MARK, True)
+        has_default_state_dict = getattr(stateful.state_dict, "__func__", None) is nn.Module.state_dict
+        with self.hooks_hidden(stateful), showing_masters([stateful]), torch.no_grad():
+            state = stateful.state_dict(keep_vars=True) if has_default_state_dict else stateful.state_dict()
+        if self._modules_with_hidden_hooks.get(stateful):
+            setattr(state, WITHOUT_HOOKS_FLAG, True)
         return state
 
     @contextmanager
@@ -67,31 +72,37 @@ class ModuleStates:
 
         Hooks that were hidden when the state was taken are hidden again.
         """
-        hooked = [module] if getattr(state, MARK, False) else []
+        hooked = [module] if getattr(state, WITHOUT_HOOKS_FLAG, False) else []
         with self.hooks_hidden(*hooked), showing_masters([module], are_written=True):
             yield
 
     @contextmanager
     def hooks_hidden(self, *modules: nn.Module) -> Iterator[None]:
         """Remove in this context the `state_dict()` and loading hooks that `probe` has found in these modules."""
-        parts = {part for module in modules for part in self._hooked.get(module, ())}
-        tables = [(part, table, getattr(part, table)) for part in parts for table in HOOK_TABLES]
-        for part, table, hooks in tables:
-            hidden = _foreign_hooks(part, table)
-            setattr(part, table, OrderedDict((key, hook) for key, hook in hooks.items() if key not in hidden))
+        submodules = {submodule for module in modules for submodule in self._modules_with_hidden_hooks.get(module, ())}
+        originals = [
+            (submodule, hook_attribute, getattr(submodule, hook_attribute))
+            for submodule in submodules
+            for hook_attribute in HOOK_ATTRIBUTES
+        ]
+        for submodule, hook_attribute, hooks in originals:
+            hidden = _non_torch_hooks(submodule, hook_attribute)
+            setattr(
+                submodule, hook_attribute, OrderedDict((key, hook) for key, hook in hooks.items() if key not in hidden)
+            )
         try:
             yield
         finally:
-            for part, table, hooks in tables:
-                setattr(part, table, hooks)
+            for submodule, hook_attribute, hooks in originals:
+                setattr(submodule, hook_attribute, hooks)
 
 
-def _foreign_hooks(module: nn.Module, table: str) -> set[int]:
-    """Return the ids of the hooks that aren't torch's own, in the module's attribute named `table`."""
-    hooks = getattr(module, table).items()
+def _non_torch_hooks(module: nn.Module, hook_attribute: str) -> set[int]:
+    """Return the ids of the hooks that aren't torch's own, in the module's attribute named `hook_attribute`."""
+    hooks = getattr(module, hook_attribute).items()
     return {key for key, hook in hooks if not str(getattr(hook, "__module__", "")).startswith("torch.")}
 
 
-def _sharded_memories(state: dict[str, Any]) -> set[object]:
+def _sharded_storage_keys(state: dict[str, Any]) -> set[object]:
     """Return keys that identify the memory of each sharded tensor in a state."""
-    return {memory_of(value) for value in state.values() if is_sharded(value)}
+    return {storage_key_of(value) for value in state.values() if is_sharded(value)}

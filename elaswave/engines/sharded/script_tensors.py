@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
-from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory
+from elaswave.engines.sharded.fsdp.held_tensors import storage_and_offset
 from elaswave.errors import NotElastic, with_remedy
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.kind import Driver
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 NAMES_MAX = 3
-OF_SHARD = (
+HAS_SHARD_SHAPE = (
     "outlives a step with the shape of this worker's shard, which is another one after a failure",
     "compute it from whole weights, or from the sharded parameter itself and give it to job.keep",
 )
@@ -35,7 +35,7 @@ NOT_SAVED = (
 )
 
 
-class _Seen(NamedTuple):
+class _TensorVersion(NamedTuple):
     tensor: "weakref.ref[torch.Tensor]"
     version: int
 
@@ -46,7 +46,7 @@ class ScriptTensors:
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self._shard_shapes = set[torch.Size]()
-        self._seen = dict[str, _Seen]()
+        self._versions = dict[str, _TensorVersion]()
 
     def note_local(self, shard: torch.Tensor) -> None:
         """Note a shard that `to_local` returns, if the script itself has called that outside of a batch.
@@ -71,28 +71,32 @@ class ScriptTensors:
         raises NotElastic while a framework's script can still fall back to running as under torchrun.
         """
         loop = self._engine.loop
-        before = self._seen
+        previous = self._versions
         tensors = dict(self._tensors())
-        self._seen = {path: _Seen(weakref.ref(tensor), tensor._version) for path, tensor in tensors.items()}
-        lasting = [path for path in tensors if path in before]
-        replaced = {path for path in lasting if before[path].tensor() is not tensors[path]}
-        written = [path for path in lasting if path not in replaced and before[path].version != tensors[path]._version]
-        shard_shaped = [path for path in lasting if tensors[path].shape in self._shard_shapes]
-        averages = [path for path in shard_shaped if path in written or path in replaced]
+        self._versions = {
+            path: _TensorVersion(weakref.ref(tensor), tensor._version) for path, tensor in tensors.items()
+        }
+        persistent = [path for path in tensors if path in previous]
+        replaced = {path for path in persistent if previous[path].tensor() is not tensors[path]}
+        modified_in_place = [
+            path for path in persistent if path not in replaced and previous[path].version != tensors[path]._version
+        ]
+        shard_shaped = [path for path in persistent if tensors[path].shape in self._shard_shapes]
+        moving_averages = [path for path in shard_shaped if path in modified_in_place or path in replaced]
         if (
-            averages
+            moving_averages
             and self._engine.grid.shards > 1
             and loop.kind.driver is Driver.FRAMEWORK
             and this_worker.may_fall_back
         ):
-            raise NotElastic("a tensor", format_paths(averages[:1]), *OF_SHARD)
+            raise NotElastic("a tensor", format_paths(moving_averages[:1]), *HAS_SHARD_SHAPE)
         if shard_shaped:
             loop.hints.tell_any_script(
-                "shards", f"{format_paths((averages or shard_shaped)[:1])} {with_remedy(*OF_SHARD)}"
+                "shards", f"{format_paths((moving_averages or shard_shaped)[:1])} {with_remedy(*HAS_SHARD_SHAPE)}"
             )
-        if sum(tensors[path].nbytes for path in written) > COPIED_MAX:
-            loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))
-        changed = [path for path in (*written, *sorted(replaced)) if tensors[path].ndim]
+        if sum(tensors[path].nbytes for path in modified_in_place) > COPIED_MAX:
+            loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(modified_in_place[:NAMES_MAX])))
+        changed = [path for path in (*modified_in_place, *sorted(replaced)) if tensors[path].ndim]
         if changed and loop.kind.driver is Driver.FRAMEWORK and self._engine.save_together is not None:
             loop.hints.tell_any_script("not saved", NOT_SAVED.format(names=format_paths(changed[:NAMES_MAX])))
 
@@ -102,14 +106,14 @@ class ScriptTensors:
         A variable of the script counts unless it is assigned anew.
         """
         engine = self._engine
-        kept = {place_in_memory(local_shard_of(tensor)) for tensor in engine.shards.tensors()}
-        for holder in engine.loop.script.reachable_objects():
-            if holder.path.endswith("._buffers"):  # part of a module's state
+        snapshotted = {storage_and_offset(local_shard_of(tensor)) for tensor in engine.shards.tensors()}
+        for container in engine.loop.script.reachable_objects():
+            if container.path.endswith("._buffers"):  # part of a module's state
                 continue
-            is_variable = issubclass(type(holder.thing), (FrameType, ModuleType))
-            for path, _, part in holder.parts():
-                if type(part) is not torch.Tensor or not is_plain(part) or part.is_inference():
+            is_variable = issubclass(type(container.thing), (FrameType, ModuleType))
+            for path, _, value in container.parts():
+                if type(value) is not torch.Tensor or not is_plain(value) or value.is_inference():
                     continue
-                is_assigned_anew = is_variable and path in self._seen and self._seen[path].tensor() is not part
-                if part.is_floating_point() and place_in_memory(part) not in kept and not is_assigned_anew:
-                    yield path, part
+                is_assigned_anew = is_variable and path in self._versions and self._versions[path].tensor() is not value
+                if value.is_floating_point() and storage_and_offset(value) not in snapshotted and not is_assigned_anew:
+                    yield path, value

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_patches
 from elaswave.engines.sharded.collectives.process_group import JobGroup
-from elaswave.engines.sharded.fsdp.default_group import launched, make_group
+from elaswave.engines.sharded.fsdp.default_group import launcher_variable, make_group
 from elaswave.errors import PeerLost
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.run_folder import has_begun, has_fixed_places
@@ -29,7 +29,7 @@ def make_default_group(engine: "ShardedEngine") -> None:
     """Make the job's workers torch's default process group."""
     member = engine.member
     loop = engine.loop
-    rank, size = (int(launched(name)) for name in ("RANK", "WORLD_SIZE"))
+    rank, size = (int(launcher_variable(name)) for name in ("RANK", "WORLD_SIZE"))
     if loop.workers.has_state:  # a later training is sharded over the survivors of the last one
         with suppress(PeerLost):
             member.mesh.poll()
@@ -40,9 +40,9 @@ def make_default_group(engine: "ShardedEngine") -> None:
 
 def patch_torch(engine: "ShardedEngine") -> None:
     """Replace the functions of torch that would depend on the number of workers, or wait for all of them."""
-    torch_patches.distribute_alone()
-    torch_patches.draw_as_one()
-    torch_patches.copy_locally()
-    torch_patches.note_local_shards(engine.script_tensors.note_local)
+    torch_patches.patch_distribute_tensor()
+    torch_patches.patch_random_init()
+    torch_patches.patch_copy()
+    torch_patches.patch_to_local(engine.script_tensors.note_local)
     torch_patches.replace_reductions(engine.unsharded_tensors)
     torch_patches.replace_gathers(engine.unsharded_tensors)

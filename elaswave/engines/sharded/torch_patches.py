@@ -22,7 +22,7 @@ from torch.nn.utils import clip_grad
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.patches import Patch
 from elaswave.communicator.process_group import ElasticProcessGroup
-from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, local_slice_of
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
@@ -55,7 +55,7 @@ SHARDED_OPERATIONS.check()
 aten = torch.ops.aten
 
 
-def _inner(decorated: Any) -> CellType:
+def _wrapped_function_cell(decorated: Any) -> CellType:
     """Return the closure cell in which a decorated function of torch holds the function that it calls.
 
     A replacement in that cell takes effect under all names of the decorated function.
@@ -67,11 +67,11 @@ def _inner(decorated: Any) -> CellType:
 
 
 def _handlers() -> dict[Any, Any]:
-    """Return DTensor's present table of custom handlers; torch's context parallelism puts another in its place."""
+    """Return DTensor's current table of custom handlers; torch's context parallelism puts another in its place."""
     return DTensor._op_dispatcher._custom_op_handlers
 
 
-def _handle(operation: Any, handler: Callable[..., Any]) -> None:
+def _register_handler(operation: Any, handler: Callable[..., Any]) -> None:
     """Let `handler` compute an operation on sharded tensors; torch does so where it returns NotImplemented."""
 
     def dispatch(_: Any, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
@@ -87,49 +87,49 @@ def _handle(operation: Any, handler: Callable[..., Any]) -> None:
     _handlers()[operation] = dispatch
 
 
-def draw_as_one() -> None:
+def patch_random_init() -> None:
     """Let `nn.init` generate the random values of a whole sharded parameter, and keep the local shard's.
 
     On a CPU, torch would give every worker the same random numbers for its shard.
     """
     for operation in (aten.normal_.default, aten.uniform_.default, aten.bernoulli_.float):
-        _handle(operation, partial(_draw, operation))
-    torch.nn.init._no_grad_trunc_normal_ = cast(Any, _draw_truncated)
+        _register_handler(operation, partial(_random_fill, operation))
+    torch.nn.init._no_grad_trunc_normal_ = cast(Any, _trunc_normal)
 
 
-_torch_draw_truncated = torch.nn.init._no_grad_trunc_normal_
+_torch_trunc_normal = torch.nn.init._no_grad_trunc_normal_
 
 
 @torch.no_grad()
-def _draw_truncated(tensor: Any, *arguments: Any, **options: Any) -> torch.Tensor:
+def _trunc_normal(tensor: Any, *arguments: Any, **options: Any) -> torch.Tensor:
     """Fill a tensor with truncated normal values; for a sharded one, draw the unsharded tensor.
 
     torch draws again while any element is out of bounds, which a worker can't tell from its local shard.
     """
     if isinstance(tensor.detach(), DTensor):  # a parameter that is gathered for now is unsharded
-        return _draw(_torch_draw_truncated, tensor, *arguments, **options)
-    return _torch_draw_truncated(tensor, *arguments, **options)
+        return _random_fill(_torch_trunc_normal, tensor, *arguments, **options)
+    return _torch_trunc_normal(tensor, *arguments, **options)
 
 
-def _draw(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> DTensor:
-    """Run a random `operation` on an unsharded tensor, and fill the sharded `tensor` with this worker's part."""
-    whole = operation(torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device), *arguments, **options)
-    local_shard_of(tensor).copy_(part_of(whole, tensor))
+def _random_fill(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> DTensor:
+    """Run a random `operation` on an unsharded tensor, and fill the sharded `tensor` with its local slice."""
+    unsharded = operation(torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device), *arguments, **options)
+    local_shard_of(tensor).copy_(local_slice_of(unsharded, tensor))
     return tensor
 
 
-def copy_locally() -> None:
+def patch_copy() -> None:
     """Let each worker run `copy_` on its local shard by itself.
 
     On a new mesh, torch would first work out anew how to do each copy.
     """
-    _handle(aten.copy_.default, _copy)
+    _register_handler(aten.copy_.default, _copy)
 
 
 def _copy(target: Any, source: Any, non_blocking: bool = False) -> Any:
     """Run `copy_` on the local shard alone, from a plain or equally sharded source; else return NotImplemented."""
     if isinstance(target, DTensor) and type(source) is torch.Tensor and target.ndim and source.shape == target.shape:
-        target._local_tensor.copy_(part_of(source, target), non_blocking)
+        target._local_tensor.copy_(local_slice_of(source, target), non_blocking)
         return target
     if not (isinstance(target, DTensor) and isinstance(source, DTensor)):
         return NotImplemented
@@ -142,13 +142,13 @@ def _copy(target: Any, source: Any, non_blocking: bool = False) -> Any:
 _to_local = DTensor.to_local
 
 
-def note_local_shards(note: Callable[[torch.Tensor], None]) -> None:
-    """Patch `DTensor.to_local` to call `note` with each local shard that it returns."""
+def patch_to_local(callback: Callable[[torch.Tensor], None]) -> None:
+    """Patch `DTensor.to_local` to call `callback` with each local shard that it returns."""
 
     def to_local(tensor: DTensor, **options: Any) -> torch.Tensor:
         shard = _to_local(tensor, **options)
         if not torch.compiler.is_compiling() and shard.shape != tensor.shape:
-            note(shard)
+            callback(shard)
         return shard
 
     cast(Any, DTensor).to_local = to_local
@@ -160,14 +160,14 @@ def detaching_locally() -> Iterator[None]:
 
     On a new mesh, torch would first work out anew how to detach a tensor of each shape.
     """
-    _handle(aten.detach.default, lambda tensor: dtensor_like(local_shard_of(tensor), tensor))
+    _register_handler(aten.detach.default, lambda tensor: dtensor_like(local_shard_of(tensor), tensor))
     try:
         yield
     finally:
         del _handlers()[aten.detach.default]
 
 
-def distribute_alone() -> None:
+def patch_distribute_tensor() -> None:
     """Let each worker shard its own copy of a tensor, where torch would send the first worker's; all are equal."""
 
     def scatter(output: torch.Tensor, scatter_list: Any, mesh: DeviceMesh, mesh_dim: int = 0, **_: Any) -> None:
@@ -180,16 +180,16 @@ def distribute_alone() -> None:
 # -- norms and sums ------------------------------------------------------------------------------------------------
 
 
-_torch_total_norm = _inner(clip_grad._get_total_norm).cell_contents
+_torch_total_norm = _wrapped_function_cell(clip_grad._get_total_norm).cell_contents
 
 
 def replace_reductions(reductions: "UnshardedTensors") -> None:
     """Let `reductions` compute norms, sums and means of sharded tensors: torch's depend on who has which shard."""
-    _inner(clip_grad._get_total_norm).cell_contents = partial(_total_norm, reductions)
-    _handle(aten.linalg_vector_norm.default, partial(_norm, reductions))
-    _handle(aten._foreach_norm.Scalar, partial(_norms, reductions))
-    _handle(aten.sum.default, partial(_sum, reductions))
-    _handle(aten.mean.default, partial(_sum, reductions, averages=True))
+    _wrapped_function_cell(clip_grad._get_total_norm).cell_contents = partial(_total_norm, reductions)
+    _register_handler(aten.linalg_vector_norm.default, partial(_norm, reductions))
+    _register_handler(aten._foreach_norm.Scalar, partial(_norms, reductions))
+    _register_handler(aten.sum.default, partial(_sum, reductions))
+    _register_handler(aten.mean.default, partial(_sum, reductions, averages=True))
 
 
 def _total_norm(
@@ -266,7 +266,7 @@ def replace_gathers(gathers: "UnshardedTensors") -> None:
             return _full_tensor(tensor, **options)
         return gathers.gather(partial(_full_tensor, tensor, **options))
 
-    def whole_state(state: dict[str, Any], info: Any) -> dict[str, Any]:
+    def full_state_dict(state: dict[str, Any], info: Any) -> dict[str, Any]:
         if not info.full_state_dict:
             return _unsharded_state(state, info)
         return gathers.gather(partial(_unsharded_state, state, info), only_first_gets=info.cpu_offload)
@@ -282,10 +282,10 @@ def replace_gathers(gathers: "UnshardedTensors") -> None:
         _load(*arguments, **options)
 
     cast(Any, DTensor).full_tensor = full_tensor
-    state_dict._maybe_full_or_cpu_state_dict = cast(Any, whole_state)
+    state_dict._maybe_full_or_cpu_state_dict = cast(Any, full_state_dict)
     state_dict_saver._save_state_dict = save
     state_dict_loader._load_state_dict = load
-    _inner(state_dict_saver.async_save).cell_contents = _save_at_once
+    _wrapped_function_cell(state_dict_saver.async_save).cell_contents = _save_synchronously
 
 
 def _drop_foreign_group(options: dict[str, Any]) -> None:
@@ -294,7 +294,7 @@ def _drop_foreign_group(options: dict[str, Any]) -> None:
         options.pop("process_group", None)
 
 
-def _save_at_once(
+def _save_synchronously(
     state_dict: Any, *, async_checkpointer_type: Any = None, async_stager: Any = None, **options: Any
 ) -> Any:
     """Save synchronously in place of `async_save`, whose thread or process could not use the built-in transport."""

@@ -16,7 +16,7 @@ import torch
 from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator.reports import Summary
 from elaswave.engines.sharded.fsdp.dtensors import local_of
-from elaswave.engines.sharded.registered_objects import ShardedKept
+from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.errors import NotElastic
 from elaswave.script.assigned import assigned
 from elaswave.script.kept import is_sharded
@@ -35,14 +35,15 @@ class UnshardedTensors:
     The numbers have the same bits on any number of workers. `torch_patches` routes torch's functions here.
 
     Attributes:
-        repeats: the present call is repeated if a worker fails.
-        writes: the script writes a distributed checkpoint, which must not have worthless values.
+        repeats: the current call is repeated if a worker fails.
+        writes: the script writes a distributed checkpoint, which must not have invalid values.
         receivers: ids of workers that alone have got unsharded tensors since the last step.
     """
 
-    def __init__(self, engine: "ShardedEngine", kept: ShardedKept) -> None:
+    def __init__(self, engine: "ShardedEngine", registered: RegisteredObjects) -> None:
+        """Begin outside of any gather or checkpoint; the class describes the attributes."""
         self._engine = engine
-        self._kept = kept
+        self._registered = registered
         self.repeats = self.writes = False
         self.receivers = set[str]()
 
@@ -52,68 +53,72 @@ class UnshardedTensors:
         return self._engine.has_begun
 
     def is_sharded(self, tensor: torch.Tensor) -> bool:
-        return tensor.is_floating_point() and self._kept.is_sharded(tensor)
+        return tensor.is_floating_point() and self._registered.is_sharded(tensor)
 
     def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]:
         """Return the norm of each group of tensors, of which some are sharded."""
         if order == math.inf:
-            largest = self._reduce_all_rows("computes a norm", groups, partial(_each, _largest), _maximum)
+            largest = self._reduce_all_rows("computes a norm", groups, partial(_concat_per_row, _row_maxima), _maximum)
             return [float(np.max(values, initial=0.0)) for values in largest]
         powers = self._reduce_all_rows("computes a norm", groups, partial(_power_sums, order=order), _exact_terms)
         return [math.sqrt(total) if order == 2 else total ** (1 / order) for total in map(_total, powers)]
 
     def sum(self, tensor: torch.Tensor) -> float:
-        (terms,) = self._reduce_all_rows("computes a sum", [[tensor]], partial(_each, _row_sums), _exact_terms)
+        (terms,) = self._reduce_all_rows(
+            "computes a sum", [[tensor]], partial(_concat_per_row, _row_sums), _exact_terms
+        )
         return _total(terms)
 
     def _reduce_all_rows(
         self,
-        what: str,
+        description: str,
         groups: Sequence[Sequence[torch.Tensor]],
         by_row: Callable[[Sequence[torch.Tensor]], torch.Tensor],
-        shorten: Callable[[np.ndarray], list[float]],
+        compress: Callable[[np.ndarray], list[float]],
     ) -> list[list[float]]:
         """Reduce each group of tensors over all workers to a few numbers, from which a norm or sum follows.
 
         The numbers don't depend on the sharding, which never divides a row. Collective.
 
         Args:
-            what: describes the script's call, for errors and to check that all workers make it.
+            description: describes the script's call, for errors and to check that all workers make it.
             by_row: returns one number for each row of some tensors.
-            shorten: reduces many such numbers to a few.
+            compress: reduces many such numbers to a few.
         """
         engine = self._engine
 
-        def own_numbers() -> list[list[float]]:
+        def local_values() -> list[list[float]]:
             shards_by_group = [self._local_values(group) for group in groups]
             all_shards = [*chain(*shards_by_group)]
             (on_host,) = engine.member.mesh.read([by_row(all_shards) if all_shards else torch.empty(0)])
             sizes = [sum([shard.shape[0] for shard in tensors]) for tensors in shards_by_group]
-            return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
+            return [compress(values.numpy()) for values in on_host.split(sizes)]
 
-        def merge(parts: list[list[list[float]]]) -> list[list[float]]:
-            return [shorten(np.array([*chain(*numbers)], np.float64)) for numbers in zip(*parts, strict=True)]
+        def merge(values_by_rank: list[list[list[float]]]) -> list[list[float]]:
+            return [compress(np.array([*chain(*values)], np.float64)) for values in zip(*values_by_rank, strict=True)]
 
-        def work() -> list[list[float]]:
-            activity = f"{what} of sharded tensors"
+        def all_reduce() -> list[list[float]]:
+            activity = f"{description} of sharded tensors"
             reports = engine.collectives.communicate(
-                lambda: engine.loop.workers.exchange(activity, numbers=Summary(own_numbers(), merge))
+                lambda: engine.loop.workers.exchange(activity, numbers=Summary(local_values(), merge))
             )
             if reports is None:
-                return [[1.0] for _ in groups]  # worthless, but a script may divide by it
+                return [[1.0] for _ in groups]  # invalid, but a script may divide by it
             return reports.summaries["numbers"]
 
-        if engine.loop.status.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
-            reason = f"{what} of the batches of all workers, which depends on their number"
+        if engine.loop.status.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._registered.units):
+            reason = f"{description} of the batches of all workers, which depends on their number"
             raise NotElastic("dp_mesh_dims", "the model", reason, "compute it of to_local()")
         engine.collectives.check_not_ended("the norm or sum of a sharded tensor")
-        return own_numbers() if engine.member.has_finished else self._run_with_retries(work)
+        return local_values() if engine.member.has_finished else self._run_with_retries(all_reduce)
 
     def _local_values(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return the non-empty local values that this worker contributes to a norm or sum of these tensors."""
-        counted = self._kept.spoken_for(tensors)
-        parts = [local_of(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]
-        return [part.detach() if part.requires_grad else part for part in filter(torch.Tensor.numel, parts)]
+        counted = self._registered.counted_by_this_rank(tensors)
+        local_tensors = [
+            local_of(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted
+        ]
+        return [local.detach() if local.requires_grad else local for local in filter(torch.Tensor.numel, local_tensors)]
 
     def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
         """Run `work`, which gathers unsharded tensors; outside of steps, repeat it after a failure.
@@ -135,19 +140,19 @@ class UnshardedTensors:
     def write_checkpoint(self, write: Callable[[], Result]) -> Result | None:
         """Run `write` on all workers, and return its result.
 
-        Return None if a member fails within a step: the script writes again when that step is offered again.
+        Return None if a worker fails within a step: the script writes again when that step is offered again.
         """
         engine = self._engine
 
         def attempt() -> Result | None:
             engine.collectives.check_all_do("writes a distributed checkpoint")
-            if not engine.is_live:
+            if not engine.can_communicate:
                 return None
             self.writes = True
             try:
                 return write()
             except Exception:
-                if engine.is_live:
+                if engine.can_communicate:
                     raise
                 return None
             finally:
@@ -157,56 +162,56 @@ class UnshardedTensors:
         return write() if engine.member.has_finished else self._run_with_retries(attempt)
 
     def _run_with_retries(self, work: Callable[[], Result]) -> Result:
-        """Run `work` together with the others; outside of steps, repeat it until no member fails in it."""
+        """Run `work` together with the others; outside of steps, repeat it until no worker fails in it."""
         engine = self._engine
         # Just run it if an outer call or a loop over batches handles failures, or if no other worker answers.
         if (
             self.repeats
             or engine.loop.assignment.all_batches
-            or not (engine.is_live or engine.loop.replay.is_following)
+            or not (engine.can_communicate or engine.loop.replay.is_following)
         ):
             return work()
         engine.loop.close_left_step()  # ends a step that the script has left, as by `break`
-        if engine.loop.is_in_step or not engine.is_live:
+        if engine.loop.is_in_step or not engine.can_communicate:
             return work()
 
         def attempt() -> Result:
             result = work()
-            engine.after_batch()  # raises PeerLost if a member has failed
+            engine.after_batch()  # raises PeerLost if a worker has failed
             return result
 
         with assigned(self, repeats=True):
             return engine.loop.workers.run_together(attempt)
 
 
-def _each(by_row: Callable[[torch.Tensor], torch.Tensor], tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+def _concat_per_row(by_row: Callable[[torch.Tensor], torch.Tensor], tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Apply `by_row`, which gives a number for each row, to all tensors, and concatenate the results."""
     return torch.cat([*map(by_row, tensors)])
 
 
-def _largest(rows: torch.Tensor) -> torch.Tensor:
-    return rows.abs().reshape(len(rows), -1).amax(1).double()
+def _row_maxima(shard: torch.Tensor) -> torch.Tensor:
+    return shard.abs().reshape(len(shard), -1).amax(1).double()
 
 
-def _row_sums(rows: torch.Tensor) -> torch.Tensor:
-    return rows.double().reshape(len(rows), -1).sum(1)
+def _row_sums(shard: torch.Tensor) -> torch.Tensor:
+    return shard.double().reshape(len(shard), -1).sum(1)
 
 
 def _power_sums(tensors: Sequence[torch.Tensor], order: float) -> torch.Tensor:
     """Return for each row the sum of a power of its absolute values; a device squares all tensors in one launch."""
-    kinds = {(rows.is_cpu, rows.dtype) for rows in tensors}
+    kinds = {(shard.is_cpu, shard.dtype) for shard in tensors}
     if order == 2 and not any(is_cpu or dtype is torch.float64 for is_cpu, dtype in kinds):
         return in_torch.square_sums_of_rows([*map(torch.Tensor.float, tensors)])
-    return _each(partial(_power_sums_of, order=order), tensors)
+    return _concat_per_row(partial(_power_sums_of, order=order), tensors)
 
 
-def _power_sums_of(rows: torch.Tensor, order: float) -> torch.Tensor:
+def _power_sums_of(shard: torch.Tensor, order: float) -> torch.Tensor:
     """Return for each row of a tensor the sum of its absolute values to the power of `order`."""
-    if order != 2 or rows.dtype is torch.float64:
-        return _row_sums(rows.double().abs().pow(order))
-    values = flat(rows).float()
-    starts = torch.arange(0, rows.numel(), rows[0].numel())
-    return torch.from_numpy(loops.square_sums(values, starts)) if rows.is_cpu else in_torch.square_sums(values, starts)
+    if order != 2 or shard.dtype is torch.float64:
+        return _row_sums(shard.double().abs().pow(order))
+    values = flat(shard).float()
+    starts = torch.arange(0, shard.numel(), shard[0].numel())
+    return torch.from_numpy(loops.square_sums(values, starts)) if shard.is_cpu else in_torch.square_sums(values, starts)
 
 
 def _maximum(values: np.ndarray) -> list[float]:

@@ -15,8 +15,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.core.collective_backend import gather_rows
-from elaswave.engines.sharded.fsdp.units import trained_parts
-from elaswave.engines.sharded.master_weights import Bucket, Master, fill_from_owners
+from elaswave.engines.sharded.fsdp.units import trained_params
+from elaswave.engines.sharded.master_weights import Bucket, Master, all_gather_into
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.state.numerics.collectives import CollectiveGroup
 
@@ -34,12 +34,13 @@ class UnshardedWeights:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
+        """Begin without buckets, and hook all optimizer steps, after which the updated weights are all-gathered."""
         self._engine = engine
         self._buckets = list[Bucket]()
         self._masters = list[Master]()
         self._gradients = defaultdict[int, dict[Master, torch.Tensor]](dict)  # by bucket, until it is reduced
         self._num_trained = list[int]()  # the number of trained parameters in each bucket
-        self._in_flight: torch.Tensor | None = None  # what the stream for reductions may still read
+        self._buffer_in_reduction: torch.Tensor | None = None  # what the stream for reductions may still read
         self._is_gather_deferred = False  # a recovery has left the gather of the weights to the next step
         self._gradient_hooks = dict[Master, RemovableHandle]()
         self._step_hook = register_optimizer_step_post_hook(self._after_optimizer)
@@ -49,8 +50,8 @@ class UnshardedWeights:
             hook.remove()
 
     def before_loop(self) -> None:
-        """Collect the kept models' master weights, bring them up to date, and hook their gradients."""
-        self._buckets = [unit for _, unit in self._engine.kept.units if isinstance(unit, Bucket)]
+        """Collect the registered models' master weights, bring them up to date, and hook their gradients."""
+        self._buckets = [unit for _, unit in self._engine.registered.units if isinstance(unit, Bucket)]
         self._masters = [master for bucket in self._buckets for master in bucket.fsdp_params]
         self.adopt_changes()
         self.before_batches()
@@ -66,7 +67,7 @@ class UnshardedWeights:
         """Return the trained masters that an optimizer steps; there are none within a step that another step calls."""
         stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         return [
-            master for master in self._masters if id(master.sharded_param) in stepped and master.whole.requires_grad
+            master for master in self._masters if id(master.sharded_param) in stepped and master.unsharded.requires_grad
         ]
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
@@ -78,7 +79,7 @@ class UnshardedWeights:
         """Bring the unsharded weights up to date with the masters that an optimizer has just stepped; a global hook."""
         if masters := self._masters_in(optimizer):
             for master in masters:
-                master.publish()
+                master.copy_to_weight()
             self._engine.collectives.communicate(self._gather_stale)
 
     def before_commit(self) -> None:
@@ -89,16 +90,16 @@ class UnshardedWeights:
             master.sharded_param.grad = None  # the model's `zero_grad` doesn't reach them
 
     def after_restoring(self) -> None:
-        """Gather the unsharded weights again if any worker has loaded its masters. Collective; raises PeerLost.
+        """All-gather the unsharded weights again if a recovery has loaded master weights. Collective; raises PeerLost.
 
         A worker that has still to run the rest of an abandoned step will load them once more, so all wait until then.
         """
         if not self._masters:
             return
         engine = self._engine
-        own_row = [any(master.is_stale for master in self._masters), engine.interruption.is_restored]
+        own_flags = [any(master.is_stale for master in self._masters), engine.interruption.is_restored]
         is_stale, self._is_gather_deferred = map(
-            any, zip(*gather_rows(engine.loop.workers.group, own_row), strict=True)
+            any, zip(*gather_rows(engine.loop.workers.group, own_flags), strict=True)
         )
         for master in self._masters:
             master.is_stale = is_stale
@@ -112,15 +113,17 @@ class UnshardedWeights:
 
     def _gather_stale(self) -> None:
         """Gather the other workers' shards into the unsharded weights whose masters have changed. Raises PeerLost."""
-        stale = [[master.whole.data for master in bucket.fsdp_params if master.is_stale] for bucket in self._buckets]
+        stale = [
+            [master.unsharded.data for master in bucket.fsdp_params if master.is_stale] for bucket in self._buckets
+        ]
         if not any(stale):
             return
 
         def gather(workers: CollectiveGroup) -> None:
-            for wholes in filter(None, stale):
-                fill_from_owners(workers, wholes)
+            for unsharded_tensors in filter(None, stale):
+                all_gather_into(workers, unsharded_tensors)
 
-        self._engine.collectives.carry_now(self._buckets[0].device, gather, "shards")
+        self._engine.collectives.run_collective_or_raise(self._buckets[0].device, gather, "shards")
         for master in self._masters:
             master.is_stale = False
 
@@ -129,34 +132,34 @@ class UnshardedWeights:
     def before_batches(self) -> None:
         """Drop old gradients, and hook the trained weights so that backward moves their gradients into buckets."""
         self._gradients.clear()
-        self._num_trained = [len(trained_parts(bucket)) for bucket in self._buckets]
-        for number, bucket in enumerate(self._buckets):
+        self._num_trained = [len(trained_params(bucket)) for bucket in self._buckets]
+        for bucket_index, bucket in enumerate(self._buckets):
             for master in bucket.fsdp_params:
-                master.whole.grad = None
-                if master.whole.requires_grad and master not in self._gradient_hooks:
-                    take = partial(self._take_gradient, number, master)
-                    self._gradient_hooks[master] = master.whole.register_post_accumulate_grad_hook(take)
+                master.unsharded.grad = None
+                if master.unsharded.requires_grad and master not in self._gradient_hooks:
+                    hook = partial(self._take_gradient, bucket_index, master)
+                    self._gradient_hooks[master] = master.unsharded.register_post_accumulate_grad_hook(hook)
 
-    def _take_gradient(self, number: int, master: Master, whole: nn.Parameter) -> None:
+    def _take_gradient(self, bucket_index: int, master: Master, unsharded: nn.Parameter) -> None:
         """Move a weight's new gradient into its bucket, and reduce the bucket once it has all of its gradients."""
         engine = self._engine
-        gradient = whole.grad
+        gradient = unsharded.grad
         if gradient is None or engine.loop.status.open_batch is None:
             return
-        whole.grad = None
-        if not (engine.is_live and master.sharded_param.requires_grad):
+        unsharded.grad = None
+        if not (engine.can_communicate and master.sharded_param.requires_grad):
             return
-        gradients = self._gradients[number]
+        gradients = self._gradients[bucket_index]
         gradients[master] = gradients[master] + gradient if master in gradients else gradient
-        if len(gradients) == self._num_trained[number]:
-            self._reduce_until(number)
+        if len(gradients) == self._num_trained[bucket_index]:
+            self._reduce_until(bucket_index)
 
     def after_batch(self) -> None:
         """Reduce the buckets that the batch has left incomplete, and join the others' reductions until they end."""
         if not (self._buckets and self._engine.loop.status.is_computing):
             return
-        for number in [*sorted(self._gradients, reverse=True), NO_BUCKET]:
-            self._reduce_until(number)
+        for bucket_index in [*sorted(self._gradients, reverse=True), NO_BUCKET]:
+            self._reduce_until(bucket_index)
         self._gradients.clear()
         self._await_reduction()
 
@@ -165,39 +168,42 @@ class UnshardedWeights:
         if self._engine.loop.replay.is_on:
             give_zero_gradients(master.sharded_param for master in self._masters)
 
-    def _reduce_until(self, ready: int) -> None:
-        """Take part in the workers' reductions of buckets until it is the turn of the one that is `ready` here.
+    def _reduce_until(self, ready_index: int) -> None:
+        """Take part in the workers' gradient reductions until it is the turn of the bucket that is ready here.
 
-        With `NO_BUCKET`, go on until all workers have ended their batches.
+        Workers may complete their buckets in different orders, so they agree on each next one. With `NO_BUCKET`, go on
+        until all workers have ended their batches.
         """
         engine = self._engine
-        while rows := engine.collectives.communicate(lambda: gather_rows(engine.loop.workers.group, [ready])):
-            (number,) = max(rows)  # of the buckets that are ready on some worker, the last in the model
-            if number != NO_BUCKET:
-                self._reduce(number, is_ready=number == ready)
-            if number == ready:
+        while ready_by_rank := engine.collectives.communicate(
+            lambda: gather_rows(engine.loop.workers.group, [ready_index])
+        ):
+            (bucket_index,) = max(ready_by_rank)  # of the buckets that are ready on some worker, the last in the model
+            if bucket_index != NO_BUCKET:
+                self._reduce(bucket_index, is_ready=bucket_index == ready_index)
+            if bucket_index == ready_index:
                 return
 
     @torch.no_grad()
-    def _reduce(self, number: int, *, is_ready: bool) -> None:
+    def _reduce(self, bucket_index: int, *, is_ready: bool) -> None:
         """Queue the reduction of a bucket into the step's sums; unless it `is_ready` here, this worker adds zeros."""
         gradients = self._engine.gradients
         assert gradients.sharded_sums is not None
-        bucket = self._buckets[number]
+        bucket = self._buckets[bucket_index]
         self._await_reduction()
-        rows = bucket.packed(self._gradients.pop(number) if is_ready else {})
+        flat_gradients = bucket.pack_gradients(self._gradients.pop(bucket_index) if is_ready else {})
         if is_ready:
-            gradients.add_to_batch_digest(rows)
-        self._in_flight = rows
+            gradients.add_to_batch_digest(flat_gradients)
+        self._buffer_in_reduction = flat_gradients
         self._stream.wait_stream(self._device_module.current_stream())
         with self._device_module.stream(self._stream):
-            gradients.sharded_sums.add(bucket, rows)
-        self._engine.ahead.after_collective()
+            gradients.sharded_sums.add(bucket, flat_gradients)
+        self._engine.snapshot_overlap.after_collective()
 
     def _await_reduction(self) -> None:
-        """Make the present stream wait for the queued reduction, and release its input."""
+        """Make the current stream wait for the queued reduction, and release its input."""
         self._device_module.current_stream().wait_stream(self._stream)
-        self._in_flight = None
+        self._buffer_in_reduction = None
 
     @cached_property
     def _device_module(self) -> Any:

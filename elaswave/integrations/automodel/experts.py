@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.fsdp.dtensors import part_of
+from elaswave.engines.sharded.fsdp.dtensors import local_slice_of
 from elaswave.script.loop.steps.step import Step
 
 AUTOMODEL_EXPERTS = Patch(
@@ -51,7 +51,7 @@ def _own_experts(weights: torch.Tensor, count: int) -> tuple[torch.Tensor, int, 
     """Return this worker's local shard of the experts, with its start index and its exclusive end index."""
     if not isinstance(weights, DTensor):
         return weights, 0, count
-    numbers = part_of(torch.arange(count), weights).tolist() or [count]  # an empty shard lies at the end
+    numbers = local_slice_of(torch.arange(count), weights).tolist() or [count]  # an empty shard lies at the end
     local = weights.to_local()
     return local, numbers[0], numbers[0] + len(local)
 

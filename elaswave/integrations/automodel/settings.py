@@ -107,9 +107,9 @@ def present_grid(config: Any) -> Grid:
     given = parse_distributed_section(config.distributed.to_dict())
     workers = dist.get_world_size()
     group = Grid.of_one_group(given["tp_size"], 1, expert_parallel_degree(config))
-    if workers % group.partners:
+    if workers % group.mp_size:
         key = "distributed.ep_size" if group.experts > 1 else "distributed.tp_size"
-        raise ConfigError(key, group.partners, f"can't divide {workers} workers; give one of their divisors")
+        raise ConfigError(key, group.mp_size, f"can't divide {workers} workers; give one of their divisors")
     replicas = given["dp_replicate_size"] or 1
     shards = (given["dp_size"] or workers // group.tensor) // (replicas * group.batches)
     return fit_grid(replace(group, replicas=replicas, shards=max(1, shards)), workers)

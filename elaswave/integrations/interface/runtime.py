@@ -504,7 +504,7 @@ class ShardedRuntime(Runtime):
 
         This is for a loss that injects its own gradient.
         """
-        self._engine.mixed_gradients.tell_factor = set_factor
+        self._engine.loss_weighting.tell_factor = set_factor
 
     def on_stop(self, save: Callable[[], str]) -> None:
         """Let all workers call `save` when the job stops; the job then writes no checkpoint of its own.
@@ -519,12 +519,12 @@ class ShardedRuntime(Runtime):
 
     def confirm_workers(self) -> None:
         """Raise PeerLost if a worker has failed. A barrier doesn't tell, as it lets all pass after a failure."""
-        if not self._engine.is_live:
+        if not self._engine.can_communicate:
             raise PeerLost(self._member.newest_epoch())
 
     def note_last_step(self) -> None:
         """Say that the framework will stop after the present step, so that this step waits for its snapshot."""
-        self._engine.ahead.must_wait = True
+        self._engine.snapshot_overlap.must_wait = True
 
     def wait_for_saves(self) -> None:
         """Wait until the shards that are being saved in the background are written."""

@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.gathered_parameters import is_gathered
-from elaswave.engines.sharded.registered_objects import ShardedKept
+from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.errors import LaunchError
 from elaswave.integrations.sharding.states import write_on_main
 from elaswave.job import Job, loop_of
@@ -149,7 +149,7 @@ def _check_all_call(job: Job, method: str) -> None:
 
 def _reshard(job: Job) -> None:
     """Put the shards back into the modules, which may have gathered copies in their place after an evaluation."""
-    cast(ShardedKept, loop_of(job).kept).reshard()
+    cast(RegisteredObjects, loop_of(job).kept).reshard()
 
 
 def _modules_with(method: str, model: nn.Module) -> list[nn.Module]:

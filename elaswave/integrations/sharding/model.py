@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.log import log
-from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, part_of
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_slice_of
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.master_weights import add_masters, master_of, optimized
 from elaswave.engines.sharded.optimizers.local_steps import use_shards
@@ -188,7 +188,7 @@ def _like_master(value: Any, master: Any) -> Any:
     """
     if not isinstance(value, torch.Tensor) or value.shape != master.shape:
         return value
-    return dtensor_like(part_of(value, master).to(master.device, master.dtype, copy=True), master)
+    return dtensor_like(local_slice_of(value, master).to(master.device, master.dtype, copy=True), master)
 
 
 def _shard(module: nn.Module, **options: Any) -> None:

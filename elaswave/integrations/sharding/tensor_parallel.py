@@ -82,7 +82,7 @@ def _meshes_of_job(plain_meshes: Callable[[Any], Any], config: Any) -> Any:
         of_all = job.mesh()
     grid = grid_for(_groups_of(config), of_all.size())
     kind = of_all.device_type
-    shape = 1, grid.replicas, grid.shards, grid.partners
+    shape = 1, grid.replicas, grid.shards, grid.mp_size
     mesh = init_device_mesh(kind, shape, mesh_dim_names=("pp", "dp_replicate", "fsdp", "tp"))
     return torch.empty(0, device=kind).device, TransformersDeviceMesh(mesh, mesh)
 

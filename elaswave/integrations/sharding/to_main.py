@@ -24,7 +24,7 @@ def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype)
     assert isinstance(shards, DTensor)
 
     def attempt() -> torch.Tensor | None:
-        if not engine.is_live or shards.device_mesh.size() != len(engine.loop.workers.ids):
+        if not engine.can_communicate or shards.device_mesh.size() != len(engine.loop.workers.ids):
             return shards.full_tensor()
         whole = torch.zeros(shards.shape, dtype=dtype) if engine.loop.workers.is_first else None
         engine.collectives.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, whole))

@@ -22,8 +22,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 from elaswave.base.log import warn_once, worker_log
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.engine import ShardedEngine
-from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
-from elaswave.engines.sharded.fsdp.held_tensors import memory_of
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, local_slice_of
+from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
 from elaswave.engines.sharded.gathered_parameters import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
 from elaswave.errors import NotElastic
@@ -79,7 +79,7 @@ class Accessors:
         stepped = optimized(parameter)
         if key is None:
             return stepped
-        for optimizer in engine.kept.optimizers:
+        for optimizer in engine.registered.optimizers:
             if key in optimizer.state.get(stepped, ()):
                 return optimizer.state[stepped][key]
         raise ValueError(f"the optimizer has no {key} for this parameter yet")
@@ -155,7 +155,7 @@ def _set_whole(tensor: Any, value: torch.Tensor) -> None:
         raise ValueError("a gradient can be set only between the backward pass and the optimizer's step")
     whole = value.detach().reshape(tensor.shape)
     if isinstance(tensor, DTensor):
-        local_shard_of(tensor).copy_(part_of(whole, tensor))
+        local_shard_of(tensor).copy_(local_slice_of(whole, tensor))
     else:
         tensor.detach().copy_(whole)
 
@@ -226,9 +226,9 @@ def _reduce(tensor: DTensor, protocol: int) -> Any:
         return tensor.detach().__reduce_ex__(protocol)
     engines = [accessors.engine for accessors in {*_accessors.values()} if accessors.engine is not None]
     if engines and any(placement.is_shard() for placement in tensor.placements):
-        optimizers = (optimizer for engine in engines for optimizer in engine.kept.optimizers)
+        optimizers = (optimizer for engine in engines for optimizer in engine.registered.optimizers)
         entries = (entry for optimizer in optimizers for state in optimizer.state.values() for entry in state.values())
-        if not any(isinstance(entry, DTensor) and memory_of(entry) == memory_of(tensor) for entry in entries):
+        if not any(isinstance(entry, DTensor) and storage_key_of(entry) == storage_key_of(tensor) for entry in entries):
             warn_once(worker_log, EMPTY_WEIGHT)
             return torch.empty(0, dtype=tensor.dtype).__reduce_ex__(protocol)
         warn_once(worker_log, SHARD_OF_STATE)

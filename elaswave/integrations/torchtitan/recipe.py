@@ -94,7 +94,7 @@ def _wanted_grid(parallelism: Any, workers: int, experts: int) -> Grid:
     group = Grid.of_one_group(parallelism.tensor_parallel_degree, parallelism.context_parallel_degree, experts)
     replicas = parallelism.data_parallel_replicate_degree
     given = parallelism.data_parallel_shard_degree
-    shards = given // group.batches if given > 0 else workers // (replicas * group.partners)
+    shards = given // group.batches if given > 0 else workers // (replicas * group.mp_size)
     return replace(group, replicas=replicas, shards=max(1, shards))
 
 
@@ -124,10 +124,10 @@ def adapted(config: Any, workers: int, initial_workers: int, seed: int) -> tuple
         config.debug.seed = seed
         told.append(f"debug.seed is {seed}")
     wanted = _wanted_grid(parallelism, workers, parallelism.expert_parallel_degree)
-    if workers % wanted.partners:
+    if workers % wanted.mp_size:
         degrees = f"tp={wanted.tensor}, cp={wanted.context}, ep={wanted.experts}"
         raise ConfigError(
-            "parallelism", degrees, f"needs groups of {wanted.partners}, which can't divide {workers} workers"
+            "parallelism", degrees, f"needs groups of {wanted.mp_size}, which can't divide {workers} workers"
         )
     grid = fit_grid(wanted, workers)
     parallelism.data_parallel_replicate_degree = grid.replicas

@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 
 from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.master_weights import optimized, remove_masters
-from elaswave.engines.sharded.registered_objects import ShardedKept
+from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.model import (
     input_casts,
@@ -82,7 +82,7 @@ def end_zero_training(trainer: Any, job: Job) -> None:
     Such models don't need the job any more. DeepSpeed, too, begins a further training with a new optimizer.
     """
     loop = loop_of(job)
-    kept = cast(ShardedKept, loop.kept)
+    kept = cast(RegisteredObjects, loop.kept)
     loop.engine.ends_unsharded = True
     launched.release_job(job)
     for model in kept.modules:

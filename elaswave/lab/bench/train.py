@@ -168,11 +168,14 @@ def loop(worker: Worker, *, sharded: bool = False) -> None:
 def sharded_as_on_gpus(worker: Worker) -> None:
     """Train a sharded model without the shortcuts in a recovery that only CPUs have."""
     from elaswave.core.joining import wait_for_local_rank
-    from elaswave.engines.sharded.recovery.single_worker_recheck import ServedCheck
-    from elaswave.engines.sharded.recovery.standby_swap import Swap
+    from elaswave.engines.sharded.recovery.single_worker_recheck import SingleWorkerRecheck
+    from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
 
     wait_for_local_rank()  # a standby has no GPU until then, and so can't shard its model
-    with patch.object(Swap, "suits_job", False), patch.object(ServedCheck, "_is_possible", lambda _: False):
+    with (
+        patch.object(StandbySwap, "suits_job", False),
+        patch.object(SingleWorkerRecheck, "_is_possible", lambda _: False),
+    ):
         loop(worker, sharded=True)
 
 

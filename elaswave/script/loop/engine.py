@@ -291,7 +291,7 @@ class LoopEngine(Engine):
         return False
 
     @property
-    def has_vacancy(self) -> bool:
+    def has_incomplete_group(self) -> bool:
         """Whether a model-parallel group is incomplete, so that the script can't use its model. The same on all."""
         return False
 
@@ -360,7 +360,7 @@ class LoopEngine(Engine):
             loop.workers.group.barrier()  # wait for the checkpoint, as the first worker to exit ends the others
         return caveat
 
-    def carried_groups(self) -> list[Group]:
+    def backend_groups(self) -> list[Group]:
         """Return the groups for which the collective backend forms process groups."""
         return [self.loop.workers.group]
 

@@ -14,7 +14,7 @@ from elaswave.state import states
 from elaswave.state.checkpoint import folders, remote, storage, uploads
 from elaswave.state.checkpoint.folders import KEPT_FILE, Outcome
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, read_manifest
-from elaswave.state.placeholders import ShardedLeaf, marked_leaves, replace_marks
+from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders, tensor_infos_in
 
 if TYPE_CHECKING:
     from elaswave.state.checkpoint.tensors import PieceTable
@@ -70,12 +70,12 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
     """
     is_sharded = read_manifest(folder).num_parts > 0
     state = _load(folder, "cpu", states.from_storable)
-    if not (is_sharded and fills_marks and marked_leaves(state)):
+    if not (is_sharded and fills_marks and tensor_infos_in(state)):
         return state
     from elaswave.state.checkpoint.tensors import read_table  # this import takes a second
 
-    firsts = [*accumulate((leaf.partners for leaf in marked_leaves(state)), initial=0)]
-    return replace_marks(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
+    firsts = [*accumulate((leaf.mp_size for leaf in tensor_infos_in(state)), initial=0)]
+    return replace_placeholders(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
 
 
 def loop_index_of(folder: Path) -> int:
@@ -98,7 +98,7 @@ def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
 
 
 def _read_whole_tensor(
-    folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: ShardedLeaf
+    folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: ShardedTensorInfo
 ) -> torch.Tensor:
     """Read a sharded tensor of a checkpoint as one unsharded tensor.
 
@@ -109,11 +109,11 @@ def _read_whole_tensor(
     from elaswave.state.zero.schema import MASTER
 
     parts = []
-    for partner in range(leaf.partners if leaf.is_divided else 1):
+    for partner in range(leaf.mp_size if leaf.is_divided else 1):
         data = torch.empty(leaf.num_bytes, dtype=torch.uint8)
         name = str(firsts[number] + partner)
         read_into(folder, [*pieces([(name, 0, leaf.num_bytes)], [(0, leaf.num_bytes)], {MASTER: data})], table)
-        parts.append(data.view(leaf.dtype).view(leaf.partner_shape))
+        parts.append(data.view(leaf.dtype).view(leaf.mp_local_shape))
     return torch.cat(parts, leaf.divided_dim or 0) if len(parts) > 1 else parts[0]
 
 

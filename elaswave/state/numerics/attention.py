@@ -106,7 +106,7 @@ def deactivate() -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Kind:
+class _CallVariant:
     """The properties of an attention call that select a compiled variant of the kernels."""
 
     dtype: torch.dtype
@@ -115,7 +115,7 @@ class _Kind:
     is_causal: bool
 
     @classmethod
-    def of(cls, arguments: Arguments) -> "_Kind":
+    def of(cls, arguments: Arguments) -> "_CallVariant":
         query = arguments["query"]
         has_groups = query.size(1) != arguments["key"].size(1)
         return cls(dtype=query.dtype, head_size=query.size(3), has_groups=has_groups, is_causal=arguments["is_causal"])
@@ -128,41 +128,42 @@ class _Router:
         """Activate torch's implementation `name`, keep its kernels and the ones before, and put the router in front."""
         names = [*operations_with_kernel(device_type, lambda op: op in (FORWARD, BACKWARD) or op.startswith(INNER))]
         # A name with a dot is a further overload of an operation.
-        self._plain = {op: present_kernel(op, device_type) for op in names if "." not in op}
+        self._default_kernels = {op: present_kernel(op, device_type) for op in names if "." not in op}
         with warnings.catch_warnings(action="ignore"):  # torch tells that a kernel is overridden
             self._handle: Any = registry._registry._FLASH_ATTENTION_IMPLS[name]()
-        self._fast = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
-        self._trial_results: dict[_Kind, bool] = {}  # by kind of call: whether the fast kernels have passed their trial
+        self._fast_kernels = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
+        # by kind of call: whether the fast kernels have passed their trial
+        self._trial_results: dict[_CallVariant, bool] = {}
         self._overrides = Overrides(device_type)
-        for op, kernel in self._plain.items():
-            self._overrides.replace(op, partial(self._compute, op) if op in self._fast else kernel)
+        for op, kernel in self._default_kernels.items():
+            self._overrides.replace(op, partial(self._compute, op) if op in self._fast_kernels else kernel)
 
     def remove(self) -> None:
         self._overrides.remove()
         self._handle.remove()
 
     def _compute(self, op: str, arguments: Arguments) -> Any:
-        return (self._fast if self._takes_fast(arguments) else self._plain)[op](arguments)
+        return (self._fast_kernels if self._uses_fast_kernels(arguments) else self._default_kernels)[op](arguments)
 
-    def _takes_fast(self, arguments: Arguments) -> bool:
+    def _uses_fast_kernels(self, arguments: Arguments) -> bool:
         """Return whether an attention call goes to the fast kernels; the first call of each kind runs their trial."""
         query = arguments["query"]
-        is_plain_call = not (arguments["dropout_p"] or arguments.get("return_debug_mask"))
-        if not (is_plain_call and torch.are_deterministic_algorithms_enabled()):
+        is_supported = not (arguments["dropout_p"] or arguments.get("return_debug_mask"))
+        if not (is_supported and torch.are_deterministic_algorithms_enabled()):
             return False
-        kind = _Kind.of(arguments)
-        if kind not in self._trial_results:
+        variant = _CallVariant.of(arguments)
+        if variant not in self._trial_results:
             with exemptions.suspended():
-                self._trial_results[kind] = self._passes_trial(kind, query.device)
-        return self._trial_results[kind]
+                self._trial_results[variant] = self._passes_trial(variant, query.device)
+        return self._trial_results[variant]
 
-    def _passes_trial(self, kind: _Kind, device: torch.device) -> bool:
+    def _passes_trial(self, variant: _CallVariant, device: torch.device) -> bool:
         """Return whether the fast kernels run, agree with torch's, and repeat their bits."""
-        inputs = _trial_inputs(kind, device)
+        inputs = _trial_inputs(variant, device)
         try:
-            expected = _forward_and_backward(self._plain, inputs)
-            first = _forward_and_backward(self._fast, inputs)
-            repeats = (_forward_and_backward(self._fast, inputs) for _ in range(TRIAL_ROUNDS - 1))
+            expected = _forward_and_backward(self._default_kernels, inputs)
+            first = _forward_and_backward(self._fast_kernels, inputs)
+            repeats = (_forward_and_backward(self._fast_kernels, inputs) for _ in range(TRIAL_ROUNDS - 1))
             return all(map(_is_close, first, expected)) and all(all(map(torch.equal, first, r)) for r in repeats)
         except (torch.OutOfMemoryError, torch.AcceleratorError):
             raise  # only this worker has this error, and it must not choose other kernels than the others
@@ -170,17 +171,17 @@ class _Router:
             return False
 
 
-def _trial_inputs(kind: _Kind, device: torch.device) -> Arguments:
+def _trial_inputs(variant: _CallVariant, device: torch.device) -> Arguments:
     """Return fixed random arguments for a forward and backward pass of this kind of attention call."""
     batch, heads, length = TRIAL_SHAPE
-    key_heads = heads // 4 if kind.has_groups else heads
+    key_heads = heads // 4 if variant.has_groups else heads
     generator = torch.Generator().manual_seed(0)
-    counts = {"query": heads, "key": key_heads, "value": key_heads, "grad_out": heads}
-    inputs: dict[str, Any] = {"dropout_p": 0.0, "is_causal": kind.is_causal, "return_debug_mask": False}
-    for name, count in counts.items():
-        values = torch.randn(batch, length, count, kind.head_size, generator=generator, device="cpu")
-        inputs[name] = values.to(device, kind.dtype).transpose(1, 2)
-    return inputs | {"scale": 1 / math.sqrt(kind.head_size)}
+    num_heads_by_input = {"query": heads, "key": key_heads, "value": key_heads, "grad_out": heads}
+    inputs: dict[str, Any] = {"dropout_p": 0.0, "is_causal": variant.is_causal, "return_debug_mask": False}
+    for name, num_heads in num_heads_by_input.items():
+        values = torch.randn(batch, length, num_heads, variant.head_size, generator=generator, device="cpu")
+        inputs[name] = values.to(device, variant.dtype).transpose(1, 2)
+    return inputs | {"scale": 1 / math.sqrt(variant.head_size)}
 
 
 def _forward_and_backward(kernels: Mapping[str, Kernel], inputs: Arguments) -> list[torch.Tensor]:

@@ -1,11 +1,11 @@
 """Measures what deterministic attention costs: a step's calls are counted, and some are timed with both kernels.
 
-The times are only told. Counting changes no kernel, and the timed calls have made-up tensors of the same layout.
+The times are only reported. Counting changes no kernel, and the timed calls have made-up tensors of the same layout.
 
 From torch 2.9 on, the main worker counts the fused calls of its sixth step, also masked ones and flash-attn's. The
 times never choose a kernel, as they differ between workers and runs. They don't cover other operations, torch's unfused
 `MATH` backend, or calls within a CUDA graph. For flex attention that the script wanted autotuned, its whole share of
-the step is told, as an upper bound.
+the step is reported, as an upper bound.
 """
 
 import threading
@@ -44,7 +44,7 @@ MASK = "attn_bias"  # the argument
 SUBJECT = "deterministic attention"  # begins the message
 
 
-class Price(NamedTuple):
+class Overhead(NamedTuple):
     """The seconds that deterministic attention costs in a step.
 
     Attributes:
@@ -63,10 +63,10 @@ class _Layout:
     stride: tuple[int, ...]
     dtype: torch.dtype
 
-    def made_up(self, device: torch.device) -> torch.Tensor:
+    def random_tensor(self, device: torch.device) -> torch.Tensor:
         """Return a random tensor with this shape, stride and dtype, to time a kernel with."""
-        last = sum((size - 1) * stride for size, stride in zip(self.shape, self.stride, strict=True))
-        return torch.randn(max(0, last + 1), dtype=self.dtype, device=device).as_strided(self.shape, self.stride)
+        last_offset = sum((size - 1) * stride for size, stride in zip(self.shape, self.stride, strict=True))
+        return torch.randn(max(0, last_offset + 1), dtype=self.dtype, device=device).as_strided(self.shape, self.stride)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -83,6 +83,7 @@ class CallCounter:
     """Counts the calls of attention kernels, from its creation until `stop`."""
 
     def __init__(self, device: torch.device, clock: Clock = SYSTEM) -> None:
+        """Wrap the attention kernels of this device, so that their calls are counted."""
         self._device = device
         self._clock = clock
         # by operation and whether it has a mask, and then by a text of the arguments
@@ -104,49 +105,49 @@ class CallCounter:
         if getattr(self._thread, "is_in_kernel", False):  # FlashAttention 3, called for torch's operation
             return kernel(arguments)
         if arguments.get(DETERMINISTIC, True):
-            self._note(name, arguments)
+            self._record_call(name, arguments)
         self._thread.is_in_kernel = True
         try:
             return kernel(arguments)
         finally:
             self._thread.is_in_kernel = False
 
-    def _note(self, name: str, arguments: Arguments) -> None:
+    def _record_call(self, name: str, arguments: Arguments) -> None:
         """Count a call under its tensors' layouts and its options, from which it is rebuilt later for timing."""
         tensors = {key: value for key, value in arguments.items() if isinstance(value, torch.Tensor)}
         floats = {key: tensor for key, tensor in tensors.items() if tensor.is_floating_point()}
         layouts = {key: _Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for key, tensor in floats.items()}
-        text = repr([layouts.get(key) if key in tensors else value for key, value in arguments.items()])
-        known = self._calls[name, MASK in tensors]
-        if text not in known and len(known) < LAYOUTS_MAX:
-            known[text] = _Calls(arguments={**arguments, **layouts}, backends=_allowed_backends())
-        if (calls := known.get(text)) is not None:
+        signature = repr([layouts.get(key) if key in tensors else value for key, value in arguments.items()])
+        calls_by_signature = self._calls[name, MASK in tensors]
+        if signature not in calls_by_signature and len(calls_by_signature) < LAYOUTS_MAX:
+            calls_by_signature[signature] = _Calls(arguments={**arguments, **layouts}, backends=_allowed_backends())
+        if (calls := calls_by_signature.get(signature)) is not None:
             calls.count += 1
             calls.elements += sum(tensor.numel() for tensor in floats.values())
 
-    def price(self) -> Price:
+    def overhead(self) -> Overhead:
         """Estimate how much longer the counted calls took than with the script's own kernels. Call `stop` first."""
         extra_s = {False: 0.0, True: 0.0}  # by whether the calls have a mask
         with torch.random.fork_rng([self._device], device_type=self._device.type), torch.enable_grad():
-            for (name, has_mask), known in self._calls.items():
-                by_size = sorted(known.values(), key=lambda calls: calls.elements, reverse=True)
+            for (name, has_mask), calls_by_signature in self._calls.items():
+                by_size = sorted(calls_by_signature.values(), key=lambda calls: calls.elements, reverse=True)
                 timed = by_size[:TIMED_LAYOUTS]
-                of_timed_s = sum(calls.count * self._extra_of_one(name, calls) for calls in timed)
+                timed_extra_s = sum(calls.count * self._extra_seconds_per_call(name, calls) for calls in timed)
                 # Only the largest layouts are timed; extrapolate to all by their numbers of elements.
-                extra_s[has_mask] += of_timed_s * _elements_of(by_size) / max(1, _elements_of(timed))
-        return Price(unmasked_s=extra_s[False], masked_s=extra_s[True], flex_s=self._flex.seconds())
+                extra_s[has_mask] += timed_extra_s * _elements_of(by_size) / max(1, _elements_of(timed))
+        return Overhead(unmasked_s=extra_s[False], masked_s=extra_s[True], flex_s=self._flex.seconds())
 
-    def _extra_of_one(self, name: str, calls: _Calls) -> float:
+    def _extra_seconds_per_call(self, name: str, calls: _Calls) -> float:
         """Time one such call with made-up tensors, and return how many seconds more the deterministic kernel takes."""
         arguments = {
-            key: value.made_up(self._device) if isinstance(value, _Layout) else value
+            key: value.random_tensor(self._device) if isinstance(value, _Layout) else value
             for key, value in calls.arguments.items()
         }
         if DETERMINISTIC in arguments:
             kernel = present_kernel(name, self._device.type)
-            unordered = arguments | {DETERMINISTIC: False}
-            return self._seconds(lambda: kernel(arguments)) - self._seconds(lambda: kernel(unordered))
-        with _allowing(calls.backends):
+            nondeterministic = arguments | {DETERMINISTIC: False}
+            return self._seconds(lambda: kernel(arguments)) - self._seconds(lambda: kernel(nondeterministic))
+        with _sdpa_backends(calls.backends):
             deterministic_s = self._seconds(_sdpa_call_for(name, arguments))
             with any_kernels():
                 return deterministic_s - self._seconds(_sdpa_call_for(name, arguments))
@@ -165,11 +166,12 @@ class CallCounter:
         return min(durations) / CALLS_PER_ROUND
 
 
-def _elements_of(of_layouts: Sequence[_Calls]) -> int:
-    return sum(calls.elements for calls in of_layouts)
+def _elements_of(call_groups: Sequence[_Calls]) -> int:
+    return sum(calls.elements for calls in call_groups)
 
 
 def _allowed_backends() -> list[SDPBackend]:
+    """Return the backends of `scaled_dot_product_attention` that are enabled now."""
     cuda = torch.backends.cuda
     switches = {
         SDPBackend.CUDNN_ATTENTION: cuda.cudnn_sdp_enabled(),
@@ -180,7 +182,7 @@ def _allowed_backends() -> list[SDPBackend]:
     return [backend for backend, is_allowed in switches.items() if is_allowed]
 
 
-def _allowing(backends: list[SDPBackend]) -> AbstractContextManager[object]:
+def _sdpa_backends(backends: list[SDPBackend]) -> AbstractContextManager[object]:
     """Return a context in which `scaled_dot_product_attention` uses only these backends."""
     return nullcontext() if backends == _allowed_backends() else sdpa_kernel(backends)
 
@@ -190,7 +192,9 @@ def _sdpa_call_for(name: str, arguments: Arguments) -> Callable[[], object]:
 
     torch chooses a kernel anew for it.
     """
-    query, key, value = inputs = [arguments[part].detach().requires_grad_() for part in ("query", "key", "value")]
+    query, key, value = inputs = [
+        arguments[input_name].detach().requires_grad_() for input_name in ("query", "key", "value")
+    ]
     options = {option: arguments[option] for option in ("dropout_p", "is_causal", "scale")}
     options |= {"attn_mask": arguments.get(MASK), "enable_gqa": query.size(1) != key.size(1)}
 
@@ -204,35 +208,37 @@ def _sdpa_call_for(name: str, arguments: Arguments) -> Callable[[], object]:
     return lambda: torch.autograd.grad(output, inputs, gradient, retain_graph=True)
 
 
-def describe_price(price: Price, step_s: float, faster_package: str) -> str:
+def describe_overhead(overhead: Overhead, step_s: float, faster_package: str) -> str:
     """Return a message on what deterministic attention costs; empty if that isn't worth a line.
 
     `faster_package`: one that has a faster deterministic kernel, and is not installed.
     """
 
-    def matters(seconds: float) -> bool:
+    def is_significant(seconds: float) -> bool:
         return seconds >= SHARE_MIN * step_s > 0
 
-    def share(seconds: float) -> str:
+    def percent(seconds: float) -> str:
         return f"{min(1.0, seconds / step_s):.0%} of a step ({seconds * 1e3:.0f} of {step_s * 1e3:.0f} ms)"
 
     findings = list[str]()
-    if matters(extra_s := price.unmasked_s + price.masked_s):
-        findings.append(f"is slower than the script's own kernel, by {share(extra_s)}")
-        if matters(price.masked_s):
+    if is_significant(extra_s := overhead.unmasked_s + overhead.masked_s):
+        findings.append(f"is slower than the script's own kernel, by {percent(extra_s)}")
+        if is_significant(overhead.masked_s):
             findings[0] += (
-                f". Calls with a mask, as for padded or packed batches, lose {price.masked_s * 1e3:.0f} ms, and "
+                f". Calls with a mask, as for padded or packed batches, lose {overhead.masked_s * 1e3:.0f} ms, and "
                 "FlashAttention takes none of them"
             )
-    if matters(price.flex_s):
+    if is_significant(overhead.flex_s):
         findings.append(
-            f"can't be autotuned: flex attention takes {share(price.flex_s)}, of which tuned tiles may save a part"
+            f"can't be autotuned: flex attention takes {percent(overhead.flex_s)}, of which tuned tiles may save a part"
         )
     if not findings:
         return ""
-    helps = faster_package and matters(price.unmasked_s)
-    also = f"; or install {faster_package}, whose deterministic kernel new runs take" if helps else ""
+    would_package_help = faster_package and is_significant(overhead.unmasked_s)
+    install_advice = (
+        f"; or install {faster_package}, whose deterministic kernel new runs take" if would_package_help else ""
+    )
     return (
         f"{SUBJECT} {'. It also '.join(findings)}. --training.numerics=fast leaves all kernels to the script, and is "
-        f"not bitwise reproducible{also}"
+        f"not bitwise reproducible{install_advice}"
     )

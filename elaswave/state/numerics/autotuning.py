@@ -29,11 +29,12 @@ def pin_autotuning() -> None:
 
 
 def _patch(module_name: str) -> None:
+    """Patch Triton's `Autotuner` in the module just imported, so that it times no kernel in deterministic mode."""
     TRITON_AUTOTUNE.check()
     autotuner = sys.modules[module_name].Autotuner
-    plain_prune_configs = autotuner.prune_configs
+    original_prune_configs = autotuner.prune_configs
 
-    @wraps(plain_prune_configs)
+    @wraps(original_prune_configs)
     def prune_configs(self: Any, *arguments: Any, **options: Any) -> Any:
         """Turn off the timing and its cache in deterministic mode, and then prune as Triton does.
 
@@ -42,7 +43,7 @@ def _patch(module_name: str) -> None:
         if torch.are_deterministic_algorithms_enabled():
             self.do_bench = _run_without_timing
             self.cache_results = False
-        return plain_prune_configs(self, *arguments, **options)
+        return original_prune_configs(self, *arguments, **options)
 
     autotuner.prune_configs = prune_configs
 

@@ -39,17 +39,17 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor]) -> int:
-    """Return the digest of the elements in `ranges`, in [0, 2**64).
+    """Return a position-dependent 64-bit checksum of tensors, whose elements lie at the global positions `ranges`.
 
     Element i of each flat tensor is the i-th element of the ranges.
     """
     key = tuple(ranges)
     total = 0
     for name, tensor in tensors.items():
-        pieces, size = _pieces(key, tensor.dtype.itemsize)
+        segments, size = _block_segments(key, tensor.dtype.itemsize)
         if tensor.numel() != size:
             raise ValueError(f"{name} has {tensor.numel()} elements, its ranges have {size}")
-        total += _kind_weight(name) * weigh(tensor, pieces, _table())
+        total += _name_multiplier(name) * weigh(tensor, segments, _word_multipliers())
     return total & MASK
 
 
@@ -92,7 +92,7 @@ class _Launch(NamedTuple):
     """Digests the tensors with these `numbers`; the result of each is multiplied by its factor, and added to a key."""
 
     numbers: list[int]
-    least_bytes: list[int]
+    min_bytes: list[int]
     weighing: in_torch.Weighing
     factors: np.ndarray
     keys: list[Hashable]
@@ -101,23 +101,23 @@ class _Launch(NamedTuple):
 
 @lru_cache(maxsize=512)
 def _launches_for(pieces: tuple[Piece, ...], device: torch.device) -> tuple[list[_Launch], list[int]]:
-    """Plan the kernel launches that digest these pieces on a device, one for each dtype and conversion.
+    """Plan the kernel launches that checksum these tensor slices on a device, one for each dtype and conversion.
 
     Also returns the indices of the pieces that must first be copied to float32, as the kernel widens only bfloat16.
     """
-    by_kind = defaultdict[tuple[torch.dtype, bool], list[int]](list)
+    by_dtype = defaultdict[tuple[torch.dtype, bool], list[int]](list)
     to_convert = list[int]()
     for number, piece in enumerate(pieces):
         is_converted = piece.as_float32 and piece.dtype is not torch.float32
         if piece.size:
             is_launched = not is_converted or piece.dtype is torch.bfloat16
-            (by_kind[piece.dtype, is_converted] if is_launched else to_convert).append(number)
-    launches = [_launch_for(pieces, numbers, device, is_widened=kind[1]) for kind, numbers in by_kind.items()]
+            (by_dtype[piece.dtype, is_converted] if is_launched else to_convert).append(number)
+    launches = [_launch_for(pieces, numbers, device, is_widened=kind[1]) for kind, numbers in by_dtype.items()]
     return launches, to_convert
 
 
 def _launch_for(all_pieces: Sequence[Piece], numbers: list[int], device: torch.device, *, is_widened: bool) -> _Launch:
-    """Plan one kernel launch that digests the pieces with these `numbers`, which have the same dtype.
+    """Plan one kernel launch that checksums the tensor slices `all_pieces[numbers]`, which have the same dtype.
 
     `is_widened`: the kernel reads their bfloat16 elements as float32.
     """
@@ -128,14 +128,14 @@ def _launch_for(all_pieces: Sequence[Piece], numbers: list[int], device: torch.d
         dtype=pieces[0].dtype,
         is_widened=is_widened,
         spans=[(piece.first, piece.size, piece.position) for piece in pieces],
-        table=_table_on(device),
-        blocks=[_blocks_on(device, *blocks) for blocks in ranges_of_blocks],
+        table=_word_multipliers_on(device),
+        blocks=[_block_multipliers_on(device, *blocks) for blocks in ranges_of_blocks],
     )
     return _Launch(
         numbers=numbers,
-        least_bytes=[(piece.first + piece.size) * piece.dtype.itemsize for piece in pieces],
+        min_bytes=[(piece.first + piece.size) * piece.dtype.itemsize for piece in pieces],
         weighing=weighing,
-        factors=np.array([_kind_weight(piece.name) for piece in pieces], np.uint64),
+        factors=np.array([_name_multiplier(piece.name) for piece in pieces], np.uint64),
         keys=[*key_numbers],
         key_numbers=np.array([key_numbers[piece.key] for piece in pieces]),
     )
@@ -149,35 +149,41 @@ def have_own_memory(tensors: Iterable[torch.Tensor]) -> bool:
     return all(kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__ for kind in {*map(type, tensors)})
 
 
-def _are_plain(tensors: Sequence[torch.Tensor]) -> bool:
+def _are_dense(tensors: Sequence[torch.Tensor]) -> bool:
     """Return whether the memory of each tensor has its elements, in order."""
-    has_signs = any(map(torch.Tensor.is_conj, tensors)) or any(map(torch.Tensor.is_neg, tensors))
-    return not has_signs and have_own_memory(tensors) and all(map(torch.Tensor.is_contiguous, tensors))
+    has_lazy_signs = any(map(torch.Tensor.is_conj, tensors)) or any(map(torch.Tensor.is_neg, tensors))
+    return not has_lazy_signs and have_own_memory(tensors) and all(map(torch.Tensor.is_contiguous, tensors))
 
 
-Form = tuple[torch.Size, torch.dtype]
-form_of: Callable[[torch.Tensor], Form] = attrgetter("shape", "dtype")
+ShapeAndDtype = tuple[torch.Size, torch.dtype]
+shape_and_dtype_of: Callable[[torch.Tensor], ShapeAndDtype] = attrgetter("shape", "dtype")
 
 
-def whole_piece(name: str, form: Form, *, as_float32: bool) -> Piece:
+def whole_piece(name: str, shape_and_dtype: ShapeAndDtype, *, as_float32: bool) -> Piece:
     """Describe all of a tensor with this shape and dtype as one `Piece`, for the default digest, whose key is empty."""
-    shape, dtype = form
+    shape, dtype = shape_and_dtype
     return Piece("", name, dtype.to_real(), 0, shape.numel() * (1 + dtype.is_complex), as_float32=as_float32)
 
 
 @lru_cache(maxsize=16)
-def _whole_pieces(names: tuple[str, ...], forms: tuple[Form, ...], as_float32: bool) -> tuple[Piece, ...]:
-    return tuple(whole_piece(name, form, as_float32=as_float32) for name, form in zip(names, forms, strict=True))
+def _whole_pieces(
+    names: tuple[str, ...], shapes_and_dtypes: tuple[ShapeAndDtype, ...], as_float32: bool
+) -> tuple[Piece, ...]:
+    return tuple(
+        whole_piece(name, shape_and_dtype, as_float32=as_float32)
+        for name, shape_and_dtype in zip(names, shapes_and_dtypes, strict=True)
+    )
 
 
 class Digests:
     """Several digests of tensors on any device, which the host reads all at once."""
 
     def __init__(self, read: Read = fetch_all) -> None:
+        """Begin an empty set of checksums by key; `read` copies results from a device to the host."""
         self._read = read
         self._totals: dict[Hashable, int] = {}
-        self._unread: list[tuple[_Launch, torch.Tensor]] = []  # queued kernels, with their results on the device
-        self._arriving: tuple[torch.Tensor, torch.Event] | None = None  # their copy to the host, and its event
+        self._queued: list[tuple[_Launch, torch.Tensor]] = []  # queued kernels, with their results on the device
+        self._host_copy: tuple[torch.Tensor, torch.Event] | None = None  # their copy to the host, and its event
 
     def note(self, key: Hashable, value: int) -> None:
         """Add a known value to the digest with this key."""
@@ -214,19 +220,19 @@ class Digests:
         }
         if in_one_call:
             shapes = tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in in_one_call.items())
-            self.note("", _weigh_all_of(shapes)([*in_one_call.values()], _table()))
+            self.note("", _host_hasher_for(shapes)([*in_one_call.values()], _word_multipliers()))
         others = {name: tensor for name, tensor in tensors.items() if name not in in_one_call}
-        forms = tuple(map(form_of, others.values()))
-        self.add_pieces(_whole_pieces(tuple(others), forms, as_float32), [*others.values()])
+        shapes_and_dtypes = tuple(map(shape_and_dtype_of, others.values()))
+        self.add_pieces(_whole_pieces(tuple(others), shapes_and_dtypes, as_float32), [*others.values()])
 
     def add_pieces(self, pieces: tuple[Piece, ...], tensors: Sequence[torch.Tensor]) -> None:
-        """Add one piece of each tensor to the digest that the piece names.
+        """Add a slice of each tensor, which its `Piece` describes, to the checksum that the piece names.
 
         A device needs one launch for each dtype, and the host makes no views for it.
         """
         if any(map(attrgetter("is_cpu"), tensors)):
             pieces, tensors = self._add_on_host(pieces, tensors)
-        if not _are_plain(tensors):
+        if not _are_dense(tensors):
             self._add_copies(pieces, tensors)
         elif pieces:
             self._launch(pieces, tensors)
@@ -236,9 +242,9 @@ class Digests:
         launches, to_convert = _launches_for(pieces, tensors[0].device)
         for launch in launches:
             values = [*map(tensors.__getitem__, launch.numbers)]
-            if any(map(lt, map(attrgetter("nbytes"), values), launch.least_bytes)):
+            if any(map(lt, map(attrgetter("nbytes"), values), launch.min_bytes)):
                 raise ValueError("a piece to be digested lies beyond the end of its tensor")
-            self._unread.append((launch, in_torch.weigh(values, launch.weighing)))
+            self._queued.append((launch, in_torch.weigh(values, launch.weighing)))
         for number in to_convert:
             self._add_copy(pieces[number], tensors[number])
 
@@ -256,10 +262,10 @@ class Digests:
 
     def _add_copies(self, pieces: Sequence[Piece], tensors: Sequence[torch.Tensor]) -> None:
         """Digest pieces of which some need a copy, as their tensors are strided, conjugated or wrapper subclasses."""
-        are_plain = [_are_plain([tensor]) for tensor in tensors]
-        self.add_pieces(tuple(compress(pieces, are_plain)), [*compress(tensors, are_plain)])
-        for piece, tensor, is_plain in zip(pieces, tensors, are_plain, strict=True):
-            if piece.size and not is_plain:
+        are_dense = [_are_dense([tensor]) for tensor in tensors]
+        self.add_pieces(tuple(compress(pieces, are_dense)), [*compress(tensors, are_dense)])
+        for piece, tensor, is_dense in zip(pieces, tensors, are_dense, strict=True):
+            if piece.size and not is_dense:
                 self._add_copy(piece, tensor)
 
     def _add_copy(self, piece: Piece, tensor: torch.Tensor) -> None:
@@ -272,34 +278,34 @@ class Digests:
 
     def pending_reads(self) -> list[PendingRead]:
         """Return the reads that `results` would wait for, so that the host can do them together with other reads."""
-        return [(torch.cat([sums for _, sums in self._unread]), self._receive)] if self._unread else []
+        return [(torch.cat([sums for _, sums in self._queued]), self._receive)] if self._queued else []
 
     def _receive(self, values: torch.Tensor) -> None:
         """Add the sums that the queued kernels have computed, which the host has read as `values`, to their digests."""
         remaining = np.array(values.tolist(), np.int64).view(np.uint64)
-        for launch, _ in self._unread:
+        for launch, _ in self._queued:
             totals = np.zeros(len(launch.keys), np.uint64)
             np.add.at(totals, launch.key_numbers, remaining[: len(launch.numbers)] * launch.factors)
             remaining = remaining[len(launch.numbers) :]
             for key, total in zip(launch.keys, totals.tolist(), strict=True):
                 self.note(key, total)
-        self._unread = []
+        self._queued = []
 
     def begin(self) -> None:
         """Start to copy the results to the host, so that `results` needn't wait for device work queued after this."""
         for sums, _ in self.pending_reads():
-            self._arriving = begin_to_fetch(sums), record_event(sums.device)
+            self._host_copy = begin_to_fetch(sums), record_event(sums.device)
 
     @property
     def are_known(self) -> bool:
         """Whether `results` would return without waiting for a device."""
-        return not self._unread or (self._arriving is not None and self._arriving[1].query())
+        return not self._queued or (self._host_copy is not None and self._host_copy[1].query())
 
     def results(self) -> dict[Hashable, int]:
         """Return the digests by key; this waits for the device if they have not been read."""
-        if self._arriving is not None:
-            values, arrived = self._arriving
-            self._arriving = None
+        if self._host_copy is not None:
+            values, arrived = self._host_copy
+            self._host_copy = None
             arrived.synchronize()
             self._receive(values)
         finish_reads(self.pending_reads(), self._read)
@@ -311,14 +317,14 @@ class Digests:
 
 
 @lru_cache(maxsize=16)
-def _table_on(device: torch.device) -> torch.Tensor:
-    return _table().to(device)
+def _word_multipliers_on(device: torch.device) -> torch.Tensor:
+    return _word_multipliers().to(device)
 
 
 @lru_cache(maxsize=1 << 15)
-def _blocks_on(device: torch.device, first: int, last: int) -> torch.Tensor:
+def _block_multipliers_on(device: torch.device, first: int, last: int) -> torch.Tensor:
     """Return the hash's multipliers of the blocks of positions from `first` up to `last`, on a device."""
-    weights = np.array([_block_weight(block) for block in range(first, last)], np.uint64)
+    weights = np.array([_block_multiplier(block) for block in range(first, last)], np.uint64)
     return torch.from_numpy(weights.view(np.int64)).to(device)
 
 
@@ -327,36 +333,41 @@ def combine(digests: Iterable[int]) -> int:
 
 
 @lru_cache(maxsize=256)
-def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
-    """Return the ranges cut at block boundaries, and their number of elements.
+def _block_segments(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
+    """Split element ranges at the hash's block boundaries; return the segments, and their total number of elements.
 
-    Each row, as `loops.weigh` needs it, has the block's multiplier and three byte offsets: the piece's start in its
+    Each row, as `loops.weigh` needs it, has the block's multiplier and three byte offsets: the segment's start in its
     block, and its start and stop in the tensor.
     """
-    pieces = []
-    local = 0
+    segments = []
+    offset_in_tensor = 0
     for start, stop in ranges:
         while start < stop:
-            block, low = divmod(start, BLOCK)
-            size = min(stop - start, BLOCK - low)
-            pieces.append([_block_weight(block), *(itemsize * at for at in (low, local, local + size))])
+            block, offset_in_block = divmod(start, BLOCK)
+            size = min(stop - start, BLOCK - offset_in_block)
+            segments.append(
+                [
+                    _block_multiplier(block),
+                    *(itemsize * element for element in (offset_in_block, offset_in_tensor, offset_in_tensor + size)),
+                ]
+            )
             start = start + size
-            local = local + size
-    return torch.from_numpy(np.array(pieces, np.uint64).reshape(-1, 4).view(np.int64)), local
+            offset_in_tensor = offset_in_tensor + size
+    return torch.from_numpy(np.array(segments, np.uint64).reshape(-1, 4).view(np.int64)), offset_in_tensor
 
 
 @lru_cache(maxsize=16)
-def _weigh_all_of(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
+def _host_hasher_for(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
     """Return a function that digests whole host tensors, which are given by name, size and bytes per element."""
-    pieces_by_tensor = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
-    for (name, _, _), pieces in zip(shapes, pieces_by_tensor, strict=True):
+    segments_by_tensor = [_block_segments(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
+    for (name, _, _), segments in zip(shapes, segments_by_tensor, strict=True):
         # Column 0 has each block's multiplier; fold that of the tensor's name into it.
-        pieces[:, 0] = (pieces[:, 0].view(np.uint64) * np.uint64(_kind_weight(name))).view(np.int64)
-    return WeighAll(pieces_by_tensor)
+        segments[:, 0] = (segments[:, 0].view(np.uint64) * np.uint64(_name_multiplier(name))).view(np.int64)
+    return WeighAll(segments_by_tensor)
 
 
 @cache
-def _table() -> torch.Tensor:
+def _word_multipliers() -> torch.Tensor:
     """Return the odd weights of the words in a block, (BLOCK,) int64.
 
     Only some are used if a word holds several elements.
@@ -366,40 +377,40 @@ def _table() -> torch.Tensor:
 
 
 @lru_cache(maxsize=1 << 16)
-def _block_weight(block: int) -> int:
+def _block_multiplier(block: int) -> int:
     """Return the hash's odd, pseudo-random multiplier for a block of positions."""
     return mix(int(block) ^ 0x5851F42D4C957F2D) | 1
 
 
 @cache
-def _kind_weight(name: str) -> int:
+def _name_multiplier(name: str) -> int:
     """Return the hash's odd, pseudo-random multiplier for the tensor with this name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little") | 1
 
 
-# Values that may differ by rounding, such as those that other processors have drawn, leave similar impressions.
+# Values that may differ by rounding, such as those that other processors have drawn, have similar fingerprints.
 
 SAMPLED = 64  # elements of a unit that are compared, to save time
 TOLERANCE = 1e-3
 
 
-def impression(values: torch.Tensor) -> tuple[int, int]:
+def fingerprint(values: torch.Tensor) -> tuple[int, int]:
     """Return a rough fingerprint of values, by which workers check that they have built the same initial weights.
 
     It is the sum and the absolute sum of a sample, as bits of float64; zeros if there are no values. Unlike a digest,
     it allows for rounding.
     """
     sample = values[:: max(1, values.numel() // SAMPLED)].double()
-    total, size = torch.stack([sample.sum(), sample.abs().sum()]).view(torch.int64).tolist()
-    return total, size
+    total, absolute_total = torch.stack([sample.sum(), sample.abs().sum()]).view(torch.int64).tolist()
+    return total, absolute_total
 
 
-def first_difference(impressions: Sequence[Sequence[int]]) -> int | None:
+def first_difference(fingerprints: Sequence[Sequence[int]]) -> int | None:
     """Return the first unit (layer) whose values differ between workers by more than `TOLERANCE`; None if none does.
 
-    `impressions`: for each worker, the `impression`s of all units, one after another.
+    `fingerprints`: for each worker, the `fingerprint`s of all units, one after another.
     """
-    table = torch.tensor(impressions).view(torch.float64).view(len(impressions), -1, 2)
+    table = torch.tensor(fingerprints).view(torch.float64).view(len(fingerprints), -1, 2)
     for unit, rows in enumerate(table.unbind(1)):
         # A row is one worker's sum and absolute sum; both are 0 if the worker lacks this unit.
         present = rows[rows[:, 1] > 0]

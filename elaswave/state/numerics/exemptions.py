@@ -51,6 +51,7 @@ class Exemptions:
     """
 
     def __init__(self) -> None:
+        """Begin with no operation wrapped; `install` wraps those that have no deterministic kernel."""
         self.on_use: Callable[[str, bool], None] | None = None
         self._overrides: dict[tuple[str, str], Overrides] = {}  # by the type of device, and the operation
         self._is_suspended = False
@@ -60,11 +61,14 @@ class Exemptions:
         """Wrap the known operations. Call this again for the operations of packages that were imported since."""
         if not (overrides.ARE_POSSIBLE and is_strictness_ours()):
             return
-        wanted = {"cpu": [*overrides.operations_with_kernel("cpu", ON_ANY_DEVICE.__contains__)]}
+        operations_by_device = {"cpu": [*overrides.operations_with_kernel("cpu", ON_ANY_DEVICE.__contains__)]}
         if (accelerator := torch.accelerator.current_accelerator()) is not None:  # starts no driver
-            of_torch = overrides.operations_with_kernel(accelerator.type, ON_ACCELERATORS.__contains__)
-            wanted[accelerator.type] = [*of_torch, *overrides.flash_attn_backwards(accelerator.type)]
-        for device_type, names in wanted.items():
+            torch_operations = overrides.operations_with_kernel(accelerator.type, ON_ACCELERATORS.__contains__)
+            operations_by_device[accelerator.type] = [
+                *torch_operations,
+                *overrides.flash_attn_backwards(accelerator.type),
+            ]
+        for device_type, names in operations_by_device.items():
             for name in names:
                 if (device_type, name) not in self._overrides:
                     self._overrides[device_type, name] = Overrides(device_type)

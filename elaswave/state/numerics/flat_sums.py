@@ -24,7 +24,7 @@ from elaswave.config import Numerics
 SPARE = 4  # 1/SPARE of a sum's memory is kept free for more layers; pages that are never written take no space
 
 Tensors = Sequence[torch.Tensor]
-EarlierSums = Sequence[torch.Tensor | None]  # None where a gradient is the first one
+PreviousSums = Sequence[torch.Tensor | None]  # None where a gradient is the first one
 Magnitudes = list[float] | torch.Tensor  # the largest in each of some gradients; a tensor if they are on a device
 Key = TypeVar("Key")
 
@@ -36,47 +36,49 @@ def dtype_of_sums(numerics: Numerics, device: torch.device) -> torch.dtype:
     return torch.int32 if numerics is Numerics.COMPACT and device != CPU else torch.int64
 
 
-def add_exactly(gradients: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int]) -> Magnitudes:
+def add_exactly(gradients: Tensors, previous_sums: PreviousSums, out: Tensors, exponents: Sequence[int]) -> Magnitudes:
     """Write to `out` the earlier fixed-point sums plus the gradients times 2**exponent; a device needs one launch.
 
     An earlier sum may be its own output. Return each gradient's largest magnitude: if that is too large for its scale,
     or no number, the sum is unusable.
     """
     if out and not out[0].is_cpu:
-        return in_torch.add_all(gradients, earlier, out, exponents)
+        return in_torch.add_all(gradients, previous_sums, out, exponents)
     magnitudes = list[float]()
-    for gradient, earlier_sum, target, exponent in zip(gradients, earlier, out, exponents, strict=True):
-        if earlier_sum is not None:
-            _copy_unless_same(earlier_sum, target)
+    for gradient, previous_sum, target, exponent in zip(gradients, previous_sums, out, exponents, strict=True):
+        if previous_sum is not None:
+            _copy_unless_same(previous_sum, target)
         values = gradient.float().contiguous()
-        magnitudes.append(loops.add_fixed(values, target, exponent, is_first=earlier_sum is None))
+        magnitudes.append(loops.add_fixed(values, target, exponent, is_first=previous_sum is None))
     return magnitudes
 
 
-def add_to_row(matrices: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int], row: int) -> Magnitudes:
+def add_to_row(
+    matrices: Tensors, previous_sums: PreviousSums, out: Tensors, exponents: Sequence[int], row: int
+) -> Magnitudes:
     """Convert gradients with one row for each worker to fixed point in `out`, and add the earlier sums to row `row`.
 
     The exponents and the returned magnitudes are those of `add_exactly`.
     """
     if out and not out[0].is_cpu:
-        return in_torch.add_all(matrices, earlier, out, exponents, row)
+        return in_torch.add_all(matrices, previous_sums, out, exponents, row)
     magnitudes = list[float]()
-    for matrix, earlier_sum, target, exponent in zip(matrices, earlier, out, exponents, strict=True):
-        by_row = [earlier_sum if number == row else None for number in range(len(matrix))]
-        of_rows = add_exactly(matrix.unbind(), by_row, target.unbind(), [exponent] * len(matrix))
-        magnitudes.append(float(np.max(of_rows)))  # unlike Python's, it keeps a NaN
+    for matrix, previous_sum, target, exponent in zip(matrices, previous_sums, out, exponents, strict=True):
+        by_row = [previous_sum if number == row else None for number in range(len(matrix))]
+        row_magnitudes = add_exactly(matrix.unbind(), by_row, target.unbind(), [exponent] * len(matrix))
+        magnitudes.append(float(np.max(row_magnitudes)))  # unlike Python's, it keeps a NaN
     return magnitudes
 
 
-def add_fast(gradients: Tensors, earlier: EarlierSums, out: Tensors) -> None:
+def add_fast(gradients: Tensors, previous_sums: PreviousSums, out: Tensors) -> None:
     """Write to `out` the earlier float32 sums plus the gradients; the counterpart of `add_exactly` for fast sums."""
     targets = list[torch.Tensor]()
     addends = list[torch.Tensor]()
-    for gradient, earlier_sum, target in zip(gradients, earlier, out, strict=True):
-        if earlier_sum is None:
+    for gradient, previous_sum, target in zip(gradients, previous_sums, out, strict=True):
+        if previous_sum is None:
             target.copy_(gradient)
         else:
-            _copy_unless_same(earlier_sum, target)
+            _copy_unless_same(previous_sum, target)
             targets.append(target)
             addends.append(gradient)
     if targets:
@@ -133,8 +135,9 @@ def divisor_on(device: torch.device, weight: float) -> torch.Tensor:
 class MagnitudeReader(Generic[Key]):
     """Passes the largest magnitudes of gradients to a method: at once on the host, from a device with other reads."""
 
-    def __init__(self, note: Callable[[Key, float], None]) -> None:
-        self._note = WeakMethod(note)  # a cycle would keep the owner's sums in memory until a garbage collection
+    def __init__(self, callback: Callable[[Key, float], None]) -> None:
+        # a cycle would keep the owner's sums in memory until a garbage collection
+        self._callback = WeakMethod(callback)
         self._keys = list[Key]()
         self._on_device = list[torch.Tensor]()
 
@@ -144,10 +147,10 @@ class MagnitudeReader(Generic[Key]):
             self._keys += keys
             self._on_device.append(magnitudes)
             return
-        note = self._note()
-        assert note is not None
+        callback = self._callback()
+        assert callback is not None
         for key, magnitude in zip(keys, magnitudes, strict=True):
-            note(key, magnitude)
+            callback(key, magnitude)
 
     def clear(self) -> None:
         self._keys = []
@@ -167,6 +170,7 @@ class Accumulator:
     """One flat sum that owns its memory, with room for more elements."""
 
     def __init__(self, num_elements: int, device: torch.device = CPU, numerics: Numerics = Numerics.EXACT) -> None:
+        """Allocate a zeroed flat gradient accumulator: int64 fixed point, or float32 with fast numerics."""
         self.dtype = torch.float32 if numerics is Numerics.FAST else torch.int64
         self._size = num_elements
         if device == CPU:
@@ -208,9 +212,9 @@ class Accumulator:
         Returns the gradient's largest magnitude, to check its scale; 0 for float sums, which have no scale.
         """
         stop = at + gradient.numel()
-        part = self._memory[at:stop]
+        target = self._memory[at:stop]
         self._num_written = max(self._num_written, stop)
         if self.dtype is torch.int64:
-            return add_exactly([gradient], [part], [part], [exponent])
-        part.add_(gradient)
+            return add_exactly([gradient], [target], [target], [exponent])
+        target.add_(gradient)
         return [0.0]

@@ -38,19 +38,19 @@ class FlexTimer:
         self._device = device
         self._events = list[tuple[torch.Event, torch.Event]]()
         self._num_launches = 0
-        self._plain_run: Callable[..., Any] | None = None
+        self._original_run: Callable[..., Any] | None = None
         if device.type != "cuda" or MODULE not in sys.modules or FLEX_TIMER.problem():
             return
         FLEX_TIMER.check()
         autotuner = sys.modules[MODULE].CachingAutotuner
-        plain_run = self._plain_run = autotuner.run
+        original_run = self._original_run = autotuner.run
 
         def run(kernel: Any, *arguments: Any, **options: Any) -> Any:
             self._num_launches += (is_counted := self._is_counted(kernel))
             if not is_counted or self._num_launches > LAUNCHES_MAX:
-                return plain_run(kernel, *arguments, **options)
+                return original_run(kernel, *arguments, **options)
             began = self._record()
-            result = plain_run(kernel, *arguments, **options)
+            result = original_run(kernel, *arguments, **options)
             self._events.append((began, self._record()))
             return result
 
@@ -68,9 +68,9 @@ class FlexTimer:
         return event
 
     def stop(self) -> None:
-        if self._plain_run is not None:
-            sys.modules[MODULE].CachingAutotuner.run = self._plain_run
-            self._plain_run = None
+        if self._original_run is not None:
+            sys.modules[MODULE].CachingAutotuner.run = self._original_run
+            self._original_run = None
 
     def seconds(self) -> float:
         """Return how long the counted kernels took together; those that weren't timed count as the mean."""

@@ -51,8 +51,8 @@ class Share:
 
     @cached_property
     def blocks(self) -> list[list[Piece]]:
-        firsts = range(self.start, self.stop, BLOCK)
-        return [pieces_in(self.bounds, first, min(first + BLOCK, self.stop)) for first in firsts]
+        block_starts = range(self.start, self.stop, BLOCK)
+        return [pieces_in(self.bounds, first, min(first + BLOCK, self.stop)) for first in block_starts]
 
 
 def pieces_in(bounds: Sequence[Range], start: int, stop: int) -> list[Piece]:
@@ -76,17 +76,21 @@ class InPlaceMeans:
     def __init__(self, bounds: Sequence[Range]) -> None:
         self._bounds = bounds
         self._shares: dict[tuple[range, int], list[Share]] = {}  # by bucket and number of workers
-        self._for_thread: BackgroundReader | None = None
+        self._background_reader: BackgroundReader | None = None
 
     def collectives_for_thread(self, workers: CollectiveGroup) -> CollectiveGroup | None:
         """Return the group that a second thread can pass to `compute`.
 
         It is None until the main thread has computed with these workers.
         """
-        if not isinstance(workers, Group) or self._for_thread is None or not self._for_thread.serves(workers):
+        if (
+            not isinstance(workers, Group)
+            or self._background_reader is None
+            or not self._background_reader.serves(workers)
+        ):
             return None
-        only_exposes: Any = self._for_thread  # it has only `exposing`, which is all that `compute` needs of it
-        return only_exposes
+        reader: Any = self._background_reader  # it has only `exposing`, which is all that `compute` needs of it
+        return reader
 
     def compute(
         self,
@@ -106,8 +110,8 @@ class InPlaceMeans:
         means = [scratch(stop - start) for start, stop in self._bounds[bucket.start : bucket.stop]]
         allows_thread = isinstance(workers, Group) and has_idle_core(workers.size)
         # Background threads of later steps synchronize through this tensor; see `BackgroundReader`.
-        board = torch.zeros(3, dtype=torch.int64) if allows_thread else None
-        tensors = [*totals, *gradients, *means, board]
+        sync_flags = torch.zeros(3, dtype=torch.int64) if allows_thread else None
+        tensors = [*totals, *gradients, *means, sync_flags]
         shares = self._shares_of(bucket, workers)
         if workers.size == 1:
             _compute_share(shares[0], [table_of(tensors)], len(bucket), exponents, weight)
@@ -119,8 +123,13 @@ class InPlaceMeans:
             exposed.meet()
             _copy_other_shares(shares, exposed, 2 * len(bucket), workers.rank)
         if isinstance(workers, Group):
-            boards = [table[-1][0] for table in exposed.tables]  # their addresses; 0 for a worker without an idle core
-            self._for_thread = BackgroundReader(workers, board, boards) if board is not None and all(boards) else None
+            # their addresses; 0 for a worker without an idle core
+            sync_flag_addresses = [table[-1][0] for table in exposed.tables]
+            self._background_reader = (
+                BackgroundReader(workers, sync_flags, sync_flag_addresses)
+                if sync_flags is not None and all(sync_flag_addresses)
+                else None
+            )
         return means
 
     def _shares_of(self, bucket: range, workers: CollectiveGroup) -> list[Share]:
@@ -168,13 +177,13 @@ def _compute_share(
         for rank, tensors, buffer in addends:
             transfers = list[Transfer]()
             for row, (index, span, in_block) in zip(rows, block, strict=True):
-                address, width = tensors[index]
-                address += width * span.start
+                address, itemsize = tensors[index]
+                address += itemsize * span.start
                 if address and buffer is not None:
                     copy_address = buffer.data_ptr() + buffer.itemsize * in_block.start
-                    transfers.append((address, copy_address, width * (span.stop - span.start)))
+                    transfers.append((address, copy_address, itemsize * (span.stop - span.start)))
                     address = copy_address
-                row += address, width
+                row += address, itemsize
             if exposed is not None and transfers:
                 exposed.copy(rank, transfers)
         loops.mean(rows, weight)

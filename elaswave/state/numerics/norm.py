@@ -44,8 +44,8 @@ def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
     Raises NumericsError if the gradient is infinite or NaN, or the sum reaches `SQUARES_BOUND`.
     """
     with np.errstate(invalid="ignore"):
-        rest = np.ldexp(squares.numpy(), FIRST_LIMB_BITS + 2 * exponent)
-    if not (total := rest.sum()) < np.ldexp(SQUARES_BOUND, FIRST_LIMB_BITS):
+        remainder = np.ldexp(squares.numpy(), FIRST_LIMB_BITS + 2 * exponent)
+    if not (total := remainder.sum()) < np.ldexp(SQUARES_BOUND, FIRST_LIMB_BITS):
         if math.isfinite(total):
             raise _norm_error()
         problem = "the gradient is nan or infinite in some element, though all losses are finite"
@@ -53,13 +53,13 @@ def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
         raise NumericsError(f"{problem}; {fix}")
     limbs = [0]
     if total >= np.ldexp(TOP, FIRST_LIMB_BITS):
-        whole = np.floor(np.ldexp(rest, -LIMB_BITS))
-        limbs = [int(whole.astype(np.int64).sum())]
-        rest = rest - np.ldexp(whole, LIMB_BITS)
+        integer_part = np.floor(np.ldexp(remainder, -LIMB_BITS))
+        limbs = [int(integer_part.astype(np.int64).sum())]
+        remainder = remainder - np.ldexp(integer_part, LIMB_BITS)
     for _ in range(LIMBS - 1):
-        whole = np.floor(rest)
-        limbs.append(int(whole.astype(np.int64).sum()))
-        rest = np.ldexp(rest - whole, LIMB_BITS)
+        integer_part = np.floor(remainder)
+        limbs.append(int(integer_part.astype(np.int64).sum()))
+        remainder = np.ldexp(remainder - integer_part, LIMB_BITS)
     for index in range(LIMBS - 1, 0, -1):  # carry, so that the limbs of many shards can be added
         carried, limbs[index] = divmod(limbs[index], 1 << LIMB_BITS)
         limbs[index - 1] += carried
@@ -70,10 +70,10 @@ def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
 def _chunk_starts(ranges: tuple[tuple[int, int], ...]) -> torch.Tensor:
     """Return the offset within a shard at which each chunk of its global `ranges` begins."""
     starts: list[int] = []
-    local = 0
+    offset = 0
     for start, stop in ranges:
-        starts.extend(range(local, local + stop - start, CHUNK))
-        local += stop - start
+        starts.extend(range(offset, offset + stop - start, CHUNK))
+        offset += stop - start
     return torch.tensor(starts, dtype=torch.int64)
 
 
@@ -114,5 +114,5 @@ def rate_at(step: int, steps: int, *, peak: float, end: float | None, warmup_ste
         return peak * step / warmup_steps
     if end is None:
         return peak
-    share = (step - warmup_steps) / max(1, steps - warmup_steps)
-    return end + (peak - end) * 0.5 * (1.0 + math.cos(math.pi * share))
+    progress = (step - warmup_steps) / max(1, steps - warmup_steps)
+    return end + (peak - end) * 0.5 * (1.0 + math.cos(math.pi * progress))

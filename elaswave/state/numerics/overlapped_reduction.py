@@ -73,10 +73,10 @@ class OverlappedReduction:
     """The reduction of one step's gradients, bucket by bucket, while backward still runs.
 
     Args:
-        workers: the group that reduces; its mesh tells whether members are still the same.
+        workers: the group that reduces; its mesh tells whether workers are still the same.
         buckets: the ranges of parameters that are reduced together; see `buckets_of`.
         divisor: the divisor of all means.
-        weigh: returns a gradient, times a weight, as it is reduced.
+        apply_weight: returns a gradient, times a weight, as it is reduced.
         reduce_bucket: reduces a bucket, given the weighted gradients of this worker's last batch.
         stream: the device's stream for the reduction; None to reduce in a thread.
 
@@ -91,16 +91,17 @@ class OverlappedReduction:
         workers: Any,
         buckets: Sequence[range],
         divisor: float,
-        weigh: Callable[[torch.Tensor, float], torch.Tensor],
+        apply_weight: Callable[[torch.Tensor, float], torch.Tensor],
         reduce_bucket: Callable[[range, Mapping[int, torch.Tensor]], list[torch.Tensor]],
         stream: torch.Stream | None,
     ) -> None:
+        """Prepare a bucketed all-reduce that overlaps with backward, as in DDP; on CPUs, start its thread."""
         self.workers = workers
         self.divisor = divisor
         self.is_valid = True
         self.has_unseen_change = torch.tensor(False)
         self._buckets = buckets
-        self._weigh = weigh
+        self._apply_weight = apply_weight
         self._reduce_bucket = reduce_bucket
         self._mesh_edits = workers.mesh.edit_count
         self._parameters: Sequence[nn.Parameter] = ()
@@ -125,7 +126,7 @@ class OverlappedReduction:
 
     @property
     def has_other_members(self) -> bool:
-        """Whether the members have changed since the reduction was made, so that there will be no results."""
+        """Whether the workers have changed since the reduction was made, so that there will be no results."""
         return self.workers.mesh.edit_count != self._mesh_edits
 
     # -- while the script computes -------------------------------------------------------------------------------
@@ -166,7 +167,7 @@ class OverlappedReduction:
                 self._snapshots[index] = GradientSnapshot(None, 0, None)
                 continue
             gradients.append(gradient)
-            weighted[index] = self._weigh(gradient, self._weight)
+            weighted[index] = self._apply_weight(gradient, self._weight)
             self._snapshots[index] = GradientSnapshot(gradient, gradient._version, weighted[index])
         if gradients:
             self._norms_at_start.append((gradients, _norm_bits(gradients)))
@@ -215,6 +216,7 @@ class OverlappedReduction:
         self._jobs.put(None)  # ends the thread after these
 
     def _start_next_bucket(self, gradients: Mapping[int, torch.Tensor]) -> None:
+        """Start the all-reduce of the next bucket: on the device's stream, or by queueing it for the thread."""
         bucket = self._buckets[self._num_started]
         self._num_started += 1
         if self._thread is None:
@@ -254,9 +256,9 @@ class OverlappedReduction:
         return self._results
 
     def close(self) -> None:
-        """Discard the reduction. If all its buckets have started and no member has changed, wait for it to end first.
+        """Discard the reduction. If all its buckets have started and no worker has changed, wait for it to end first.
 
-        The members must be done with it together.
+        The workers must be done with it together.
         """
         self._remove_hooks()
         self._jobs.put(None)  # ends the thread

@@ -1,9 +1,9 @@
 """The scales of exact sums: the power of two by which a parameter's gradients are multiplied before rounding.
 
-If a gradient doesn't fit its scale, all members compute the step again with another one. For the rest there are two
+If a gradient doesn't fit its scale, all workers compute the step again with another one. For the rest there are two
 rules. A loop of one's own derives every scale from the largest gradient of the last step, which its workers exchange in
-any case. For layers all scales begin with 1, and change only if a gradient doesn't fit: members know no more than that
-from the vote of the step. Either way scales are the same on any number of workers.
+any case. In a pipeline all scales begin with 1, and change only if a gradient doesn't fit: workers know no more than
+that from the vote of the step. Either way scales are the same on any number of workers.
 """
 
 import math
@@ -58,7 +58,7 @@ def exponent_for(top: int, bound: float) -> int:
 # -- for a loop of one's own ---------------------------------------------------------------------------------------
 
 
-class Scaled:
+class FixedPointScales:
     """The scales of a loop's sums, and how well the gradients of a step fit them; fast sums need none.
 
     Attributes:
@@ -103,7 +103,7 @@ class Scaled:
                 self.exponents[index] = exponent_for(top_of(magnitude), self._bound)
 
 
-# -- for layers ----------------------------------------------------------------------------------------------------
+# -- for pipelines -------------------------------------------------------------------------------------------------
 
 QUIET_BITS = -20
 """No scale becomes larger than 1 while any gradient of the model reaches this power of two. Next to such a gradient,
@@ -125,7 +125,7 @@ Exponents = Mapping[int, int]  # by index of the parameter; 0 if missing
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scales:
-    """Scales of a job for layers, part of its state; `squares`: for squared gradients, which some steps sum instead."""
+    """Scales of a pipeline job, part of its state; `squares`: for squared gradients, which some steps sum instead."""
 
     gradients: Exponents
     squares: Exponents
@@ -166,7 +166,7 @@ class Scales:
         return lowest if len(exponents) == num_parameters else min(lowest, 0)
 
     def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> "Scales":
-        """Return new scales that the gradients of a step fit, so that it can be computed again.
+        """Return new fixed-point scales that a step's gradients fit, so that the step can be computed again.
 
         Args:
             tops: per parameter, `top_of` its largest gradient.
@@ -203,12 +203,12 @@ FIRST = Scales(gradients={}, squares={})  # the scales at the start of every job
 
 COUNTS = 2  # integers in a vote that concern all parameters; each parameter has another one
 ENOUGH = 1 << 32
-"""The number that a member adds to a parameter's integer in the vote if its gradient is large enough; each member that
+"""The number that a worker adds to a parameter's integer in the vote if its gradient is large enough; each worker that
 has a gradient at all adds 1."""
 
 
 def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num_parameters: int) -> np.ndarray:
-    """Encode how well a member's gradients fit their scales, as integers that can be added over all members.
+    """Encode how well a worker's gradients fit their fixed-point scales, as integers for a sum over all workers.
 
     Integer 0 counts the gradients that are too large for their scales, and integer 1 those that are not tiny before
     scaling. Then each parameter has one: 1 if it has a gradient, plus `ENOUGH` if that is large enough.
@@ -225,8 +225,8 @@ def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num
 def decode(total: Sequence[int], exponents: Exponents, *, squared: bool) -> tuple[bool, bool]:
     """Return whether some gradient is too large, and whether some are too small where another scale would help.
 
-    `total` is the sum of all members' results of `encode`: the number of gradients that are too large, the number of
-    those that are not tiny, and an integer for each parameter, which is below `ENOUGH` if no member's gradient is large
+    `total` is the sum of all workers' results of `encode`: the number of gradients that are too large, the number of
+    those that are not tiny, and an integer for each parameter, which is below `ENOUGH` if no worker's gradient is large
     enough.
     """
     limit = _limit(quiet=not total[1], squared=squared)

@@ -30,7 +30,7 @@ from elaswave.state.numerics.flat_sums import (
 )
 from elaswave.state.numerics.in_place_means import BLOCK, InPlaceMeans, Piece, pieces_in
 from elaswave.state.numerics.overlapped_reduction import NUM_BUCKETS, OverlappedReduction, buckets_of, on_stream
-from elaswave.state.numerics.scales import Scaled
+from elaswave.state.numerics.scales import FixedPointScales
 
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 
@@ -38,7 +38,7 @@ FlatGradients = Mapping[int, torch.Tensor]  # by index of the parameter
 Scale = tuple[int, int, int]  # start and stop of some elements, and their exponent
 
 
-class Sums(Scaled):
+class Sums(FixedPointScales):
     """Gradient sums of this worker's batches.
 
     In a step: `begin`; for each batch `prepare_batch` and `accumulate`; then `reduce` and `set_gradients`. The
@@ -60,6 +60,10 @@ class Sums(Scaled):
         exponents: Sequence[int],
         device: torch.device = CPU,
     ) -> None:
+        """Lay the parameters' gradients out in one flat accumulator, and group them into buckets for the all-reduce.
+
+        `exponents`: per parameter, the power of two that scales its gradients before they are rounded to fixed point.
+        """
         self.parameters = list(parameters)
         self.exponents = list(exponents)
         self.device = device
@@ -140,7 +144,7 @@ class Sums(Scaled):
                 gradients[index] = in_reduction[index]
             else:
                 gradients[index] = self._weighted(gradient, weight, in_place=may_overwrite)
-        self._add(gradients, keep=is_last and (self.device == CPU or self._overlapped is not None))
+        self._add(gradients, defers=is_last and (self.device == CPU or self._overlapped is not None))
         self._expected_gradients = {*gradients}
         for index in gradients:
             self.touched[index] = True
@@ -179,9 +183,9 @@ class Sums(Scaled):
                         index: gradients[index].to(self.dtype, copy=True).mul_(self._last_weight) for index in indices
                     }
 
-    def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
-        """Add a batch's gradients to the total; or `keep` those of the last batch apart, to reduce them from there."""
-        if not keep:
+    def _add(self, gradients: FlatGradients, *, defers: bool) -> None:
+        """Add a batch's gradients to the total; if it `defers`, hold them as they are, to reduce them from there."""
+        if not defers:
             self._add_to_total(gradients)
             return
         self._last_gradients = gradients
@@ -206,9 +210,9 @@ class Sums(Scaled):
         for index in gradients:
             self._is_in_total[index] = True
 
-    def _copy_first(self, gradients: FlatGradients, room: torch.Tensor) -> None:
+    def _copy_first(self, gradients: FlatGradients, buffer: torch.Tensor) -> None:
         """Keep the first batch's gradients as floats. They are copied, as the script may use their memory again."""
-        copies = {index: room[slice(*self._bounds[index])].copy_(gradient) for index, gradient in gradients.items()}
+        copies = {index: buffer[slice(*self._bounds[index])].copy_(gradient) for index, gradient in gradients.items()}
         self._magnitudes.add([*copies], loops.largest([*copies.values()]))
         self._first_gradients = copies
 
@@ -220,7 +224,10 @@ class Sums(Scaled):
         self._add_to_total(gradients)
 
     def _write_sums(self, gradients: FlatGradients, out: torch.Tensor, start: int) -> tuple[list[int], Magnitudes]:
-        """Write the total plus some gradients to `out`, which begins with element `start`; returns their magnitudes."""
+        """Write the accumulated total plus `gradients` to `out`; return their indices and largest magnitudes.
+
+        `out` is a flat buffer that begins at element `start` of all parameters. Fast sums need no magnitudes.
+        """
         bounds = [self._bounds[index] for index in gradients]
         targets = [out[low - start : high - start] for low, high in bounds]
         totals = [self._total_of(index) for index in gradients]
@@ -285,27 +292,28 @@ class Sums(Scaled):
         return is_stale
 
     def discard_overlapped(self) -> None:
+        """Discard the all-reduce that overlaps with backward, if one has begun."""
         overlapped = self._overlapped
         self._overlapped = None
         if overlapped is not None:
             overlapped.close()
 
     def _new_overlapped(self, workers: CollectiveGroup | None) -> OverlappedReduction | None:
-        """Return a new overlapped reduction; None if gradients can't be reduced while others are computed.
+        """Return a new all-reduce that overlaps with backward; None if these workers can't run one in the background.
 
         The answer is the same on all workers.
         """
         if workers is None:
             return None
-        background = workers
+        reducing_group = workers
         if not can_overlap(workers, self.device):
-            background = self._in_place_means.collectives_for_thread(workers)
-        if background is None:
+            reducing_group = self._in_place_means.collectives_for_thread(workers)
+        if reducing_group is None:
             return None
         self._overlapped_magnitudes = list[tuple[list[int], Magnitudes]]()
         # The step's total weight isn't known yet: guess it if the last step's batches had weight 1, or divide later.
         divisor = float(self._num_batches) if self._has_unit_weights else 1.0
-        reduce_bucket = partial(self._reduce_bucket, background, divisor)
+        reduce_bucket = partial(self._reduce_bucket, reducing_group, divisor)
         return OverlappedReduction(workers, self._buckets, divisor, self._weighted, reduce_bucket, self._stream)
 
     # -- the means of all workers ----------------------------------------------------------------------------------
@@ -417,7 +425,7 @@ class Sums(Scaled):
 
         Each worker gets the sums of its share, turns them into means, and gives these to the others.
         """
-        return self._share_means(workers, weight, bucket, len(packed), self._sum_own_share(workers, packed))
+        return self._all_gather_means(workers, weight, bucket, len(packed), self._sum_own_share(workers, packed))
 
     def _sum_own_share(self, workers: CollectiveGroup, packed: torch.Tensor) -> torch.Tensor:
         """Reduce-scatter the packed sums, and return this worker's share of their sum over all workers."""
@@ -429,7 +437,7 @@ class Sums(Scaled):
         workers.reduce_scatter(packed, own_sums)
         return own_sums
 
-    def _share_means(
+    def _all_gather_means(
         self, workers: CollectiveGroup, weight: float, bucket: range, size: int, own_sums: torch.Tensor
     ) -> list[torch.Tensor]:
         """Turn this worker's share of a bucket's sums into means, gather all shares, and return them by parameter.
@@ -507,6 +515,7 @@ class Sums(Scaled):
         return audit.digests()
 
     def _empty_means(self) -> list[torch.Tensor]:
+        """Allocate a flat float32 tensor for the mean gradient of each parameter."""
         if self.device == CPU:
             return [scratch(high - low) for low, high in self._bounds]
         all_means = torch.empty(self._size, dtype=torch.float32, device=self.device)
@@ -524,13 +533,18 @@ class Sums(Scaled):
                 add_exactly([*addends.values()], targets, targets, [*map(self._kernel_exponent, addends)])
 
 
-def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:
-    """Reduce-scatter a block, add it to the audit, and return this worker's share of the sum at the start of `room`."""
+def _sum_audited(
+    workers: CollectiveGroup, addends: torch.Tensor, buffer: torch.Tensor, audit: SumAudit
+) -> torch.Tensor:
+    """Reduce-scatter `addends`, and record checksums of inputs and result in `audit`; return this rank's chunk.
+
+    The result lies at the start of `buffer`.
+    """
     shares = equal_shares(len(addends), workers)
     for receiver, (start, stop) in enumerate(shares):
         audit.add_part(receiver, [(start, stop)], addends[start:stop])
     start, stop = shares[workers.rank]
-    own_sums = room[: stop - start]
+    own_sums = buffer[: stop - start]
     workers.reduce_scatter(addends, own_sums)
     audit.add_total([(start, stop)], own_sums)
     return own_sums

@@ -11,20 +11,20 @@ from elaswave.state.numerics.collectives import CollectiveGroup, equal_shares
 from elaswave.state.numerics.overlapped_reduction import on_stream
 from elaswave.state.numerics.sums import FlatGradients, Sums
 
-NARROW_DTYPES = (torch.float16, torch.bfloat16)
+HALF_DTYPES = (torch.float16, torch.bfloat16)
 WORKERS_TO_OVERLAP_ALL = 4  # from so many on, a worker's share of all sums fits beside the gradients of its last batch
-WIDE_BITS = 44  # fractional bits of a scaled float64 in the first of its two integers; the second has as many again
-WIDE_SMALLEST = 2.0**-900  # smaller gradients get no scale of their own, as its inverse would be infinite
+FLOAT64_BITS = 44  # fractional bits of a scaled float64 in the first of its two integers; the second has as many again
+FLOAT64_SMALLEST = 2.0**-900  # smaller gradients get no scale of their own, as its inverse would be infinite
 
 
-class NarrowSums(Sums):
+class HalfPrecisionSums(Sums):
     """Sums for 16-bit parameters on an accelerator: the bits of `Sums`, without float32 means of the whole model.
 
     While backward runs, each worker only gets its share of the sums. Once the weight of the step is known and the last
     gradients are freed, it rounds its share of the means to the parameters' dtype, and the workers exchange these.
     """
 
-    def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
+    def _add(self, gradients: FlatGradients, *, defers: bool) -> None:
         """Add a batch's gradients to the total at once, even those of the last batch, so that they can be freed."""
         self._add_to_total(gradients)
 
@@ -47,7 +47,7 @@ class NarrowSums(Sums):
         means = list[torch.Tensor]()
         for bucket in reversed(self._buckets):
             (own_sums,) = results.pop(bucket)
-            means += self._share_means(workers, weight, bucket, len(own_sums) * workers.size, own_sums)
+            means += self._all_gather_means(workers, weight, bucket, len(own_sums) * workers.size, own_sums)
         return means
 
     def _reduce_all(self, workers: CollectiveGroup, weight: float) -> list[torch.Tensor]:
@@ -59,14 +59,15 @@ class NarrowSums(Sums):
             means += self._reduce_packed(workers, weight, bucket, sums)
         return means
 
-    def _share_means(
+    def _all_gather_means(
         self, workers: CollectiveGroup, weight: float, bucket: range, size: int, own_sums: torch.Tensor
     ) -> list[torch.Tensor]:
         """Return the means of a bucket, each in memory of its own, as the bits of a norm depend on the alignment."""
-        means = super()._share_means(workers, weight, bucket, size, own_sums)
+        means = super()._all_gather_means(workers, weight, bucket, size, own_sums)
         return [mean.to(self._dtype_of_mean(index), copy=True) for index, mean in zip(bucket, means, strict=True)]
 
     def _empty_means(self) -> list[torch.Tensor]:
+        """Allocate a flat tensor for the mean gradient of each parameter, in 16 bits where the parameter has them."""
         return [
             torch.empty(high - low, dtype=self._dtype_of_mean(index), device=self.device)
             for index, (low, high) in enumerate(self._bounds)
@@ -78,10 +79,10 @@ class NarrowSums(Sums):
 
     def _dtype_of_mean(self, index: int) -> torch.dtype:
         dtype = self.parameters[index].dtype
-        return dtype if dtype in NARROW_DTYPES else torch.float32
+        return dtype if dtype in HALF_DTYPES else torch.float32
 
 
-class WideSums(Sums):
+class Float64Sums(Sums):
     """Sums for float64 parameters: two int64 per element, on the host, rounded once. They are always exact."""
 
     dtype = torch.float64
@@ -93,14 +94,14 @@ class WideSums(Sums):
     def _new_overlapped(self, workers: CollectiveGroup | None) -> None:
         """Return None: these sums are reduced only after the last batch."""
 
-    def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
+    def _add(self, gradients: FlatGradients, *, defers: bool) -> None:
         """Add float64 gradients to the sums, each element as a high and a low fixed-point integer."""
         for index, values in gradients.items():
             magnitude = float(values.abs().max()) if len(values) else 0.0
-            self._note_magnitude(index, 0.0 if magnitude <= WIDE_SMALLEST else magnitude)
-            scaled = values * 2.0 ** (self.exponents[index] + WIDE_BITS)
+            self._note_magnitude(index, 0.0 if magnitude <= FLOAT64_SMALLEST else magnitude)
+            scaled = values * 2.0 ** (self.exponents[index] + FLOAT64_BITS)
             high = scaled.round()
-            low = ((scaled - high) * 2.0**WIDE_BITS).round()
+            low = ((scaled - high) * 2.0**FLOAT64_BITS).round()
             pairs = torch.stack([high, low], 1).long()
             total = self._pairs[slice(*self._bounds[index])]
             total.copy_(total + pairs if self.touched[index] else pairs)
@@ -126,18 +127,18 @@ class WideSums(Sums):
             workers.reduce_scatter(self._pairs.view(-1), own_pairs.view(-1), spans_of_pairs)
         high, low = own_pairs.double().unbind(1)
         means = torch.empty(self._size, dtype=self.dtype)
-        torch.div(high + low * 2.0**-WIDE_BITS, weight, out=means[start:stop])
+        torch.div(high + low * 2.0**-FLOAT64_BITS, weight, out=means[start:stop])
         if workers.size > 1:
             workers.all_gather(means[start:stop], means, [[share] for share in shares])
-        scales = [2.0 ** (-exponent - WIDE_BITS) for exponent in self.exponents]
+        scales = [2.0 ** (-exponent - FLOAT64_BITS) for exponent in self.exponents]
         self._means = [means[slice(*bound)] * scale for bound, scale in zip(self._bounds, scales, strict=True)]
 
 
 def make_sums(numerics: Numerics, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
     """Return the gradient sums that suit these parameters; the host sums if they are on several devices."""
     if any(parameter.dtype in (torch.float64, torch.complex128) for parameter in parameters):
-        return WideSums(parameters, exponents)
+        return Float64Sums(parameters, exponents)
     devices = {parameter.device for parameter in parameters}
     device = devices.pop() if len(devices) == 1 else CPU
-    is_narrow = device != CPU and any(parameter.dtype in NARROW_DTYPES for parameter in parameters)
-    return (NarrowSums if is_narrow else Sums)(numerics, parameters, exponents, device)
+    is_half_precision = device != CPU and any(parameter.dtype in HALF_DTYPES for parameter in parameters)
+    return (HalfPrecisionSums if is_half_precision else Sums)(numerics, parameters, exponents, device)

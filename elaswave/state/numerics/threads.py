@@ -54,10 +54,10 @@ def pin_threads(num_threads: int, *, exactly: bool = True) -> None:
 def _pin_kernels() -> None:
     """Make torch, cuBLAS, flash-attn and the compilers deterministic, and remember the script's own settings."""
     global _script_choices
-    memory: Any = torch.utils.deterministic
+    deterministic: Any = torch.utils.deterministic
     _script_choices = _script_choices or _ScriptChoices(
         mode=torch.get_deterministic_debug_mode(),
-        fills_memory=memory.fill_uninitialized_memory,
+        fills_memory=deterministic.fill_uninitialized_memory,
         variables={name: os.environ.get(name) for name in (FLASH_ATTN_VARIABLE, COMPILER_VARIABLE)},
     )
     if HAS_SET_WORKSPACE in os.environ:  # an earlier training of this process may have removed it
@@ -66,7 +66,7 @@ def _pin_kernels() -> None:
     os.environ[COMPILER_VARIABLE] = "1"
     _set_mode(STRICT)
     # memory that is always written before it is read needn't be filled, which would take as long as writing it again
-    memory.fill_uninitialized_memory = False
+    deterministic.fill_uninitialized_memory = False
     pin_autotuning()
 
 
@@ -76,8 +76,8 @@ def _leave_kernels_to_script() -> None:
     choices = _script_choices
     _script_choices = None
     if choices is not None:
-        memory: Any = torch.utils.deterministic
-        memory.fill_uninitialized_memory = choices.fills_memory
+        deterministic: Any = torch.utils.deterministic
+        deterministic.fill_uninitialized_memory = choices.fills_memory
         if torch.get_deterministic_debug_mode() == STRICT:  # otherwise the script has chosen anew
             _set_mode(choices.mode)
         for name, value in choices.variables.items():
@@ -140,10 +140,11 @@ def are_flushed() -> bool:
 
 @cache
 def can_flush() -> bool:
+    """Return whether this processor can flush denormals to zero; the current setting stays."""
     before = are_flushed()
-    able = torch.set_flush_denormal(True)
+    is_supported = torch.set_flush_denormal(True)
     torch.set_flush_denormal(before)
-    return able
+    return is_supported
 
 
 def flush(on: bool, device: torch.device = CPU) -> None:
@@ -159,12 +160,12 @@ def flush(on: bool, device: torch.device = CPU) -> None:
     if not torch.set_flush_denormal(on) and on:
         raise ConfigError(SETTING, "flush", "this processor can't flush denormals to zero; use 'keep'")
     if device != CPU:
-        _OnDevice.apply(torch.zeros(1, device=device, requires_grad=True), on).backward()
+        _SetFlushingInBackward.apply(torch.zeros(1, device=device, requires_grad=True), on).backward()
     if torch.get_num_threads() > 1:
         _set_flushing_in_threads(on)
 
 
-class _OnDevice(torch.autograd.Function):
+class _SetFlushingInBackward(torch.autograd.Function):
     """Sets the flushing of denormals in the thread that computes gradients on a device."""
 
     @staticmethod
@@ -180,16 +181,18 @@ class _OnDevice(torch.autograd.Function):
 
 def _set_flushing_in_threads(on: bool) -> None:
     """Turn flushing on or off in each of torch's OpenMP threads; raise ConfigError if it can't be turned on."""
-    size = torch.get_num_threads()
+    num_threads = torch.get_num_threads()
 
     @ctypes.CFUNCTYPE(None, ctypes.c_void_p)
-    def work(_: object) -> None:
+    def set_flushing(_: object) -> None:
         torch.set_flush_denormal(on)
 
     for library in _openmp():
-        library.GOMP_parallel(work, None, size, 0)
+        library.GOMP_parallel(set_flushing, None, num_threads, 0)
     # Test it with enough denormals for all threads: flushing turns them into zeros.
-    denormals = torch.full((size * PER_THREAD,), torch.finfo(torch.float32).tiny / 2, dtype=torch.float32).mul_(1.0)
+    denormals = torch.full((num_threads * PER_THREAD,), torch.finfo(torch.float32).tiny / 2, dtype=torch.float32).mul_(
+        1.0
+    )
     if on and denormals.count_nonzero():
         why = "torch's threads are already running, and can't be changed; use training.threads = 1, or 'keep'"
         raise ConfigError(SETTING, "flush", why)

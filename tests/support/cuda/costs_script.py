@@ -20,7 +20,7 @@ import elaswave as ew
 from elaswave.base import device_copies
 from elaswave.communicator import device_group
 from elaswave.communicator.torch_group import TorchGroup
-from elaswave.engines.sharded.gradients.sharded_sums import _exchange_rows
+from elaswave.engines.sharded.gradients.sharded_sums import _all_to_all_gradients
 from elaswave.engines.sharded.snapshots.host_buffers import NAME
 from elaswave.state.numerics.attention_overhead import CallCounter
 
@@ -63,7 +63,7 @@ def blocks():
     runpy.run_path(str(Path(__file__).with_name("pipeline_script.py")), run_name="__main__")
 
 
-def ahead():
+def overlap():
     """Logs the freed bytes of an exchange that the allocator holds back until it has asked the device."""
     backend = dist.ProcessGroupNCCL(dist.HashStore(), 0, 1, dist.ProcessGroupNCCL.Options())
     backend._reduce_scatter_base(*torch.ones(2, 8, device="cuda")).wait()
@@ -77,7 +77,7 @@ def ahead():
 
     workers = SimpleNamespace(rank=0, size=2, shift=shift)
     for name, exchange in (
-        ("ours", lambda rows: _exchange_rows(workers, rows, 1.0)),
+        ("ours", lambda rows: _all_to_all_gradients(workers, rows, 1.0)),
         ("plain", lambda rows: shift([(0, rows)], [(0, torch.empty_like(rows))])),
     ):
         exchange(torch.ones(2, 1 << 18, device="cuda"))
@@ -101,8 +101,8 @@ def flex():
             kernel.run(stream=0)
     counter.stop()
     assert (CachingAutotuner.run, len(launched)) == (plain_run, 6)
-    log("flex-ms", round(1e3 * counter.price().flex_s))
+    log("flex-ms", round(1e3 * counter.overhead().flex_s))
 
 
-for part in {"pieces": [pieces], "blocks": [blocks], "alone": [ahead, flex]}[sys.argv[1]]:
+for part in {"pieces": [pieces], "blocks": [blocks], "alone": [overlap, flex]}[sys.argv[1]]:
     part()

@@ -18,7 +18,7 @@ from elaswave.cli.trial_table import (
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.launch.worker.trial import Measurement
 from elaswave.launch.worker.trial_observers import Observation, Subject
-from elaswave.state.numerics.attention_overhead import Price, describe_price
+from elaswave.state.numerics.attention_overhead import Overhead, describe_overhead
 
 
 def series(*values):
@@ -240,12 +240,12 @@ def test_a_failed_run_shows_its_first_error(prefix):
 
 
 def test_the_price_of_masked_and_of_flex_attention_has_a_row():
-    line = describe_price(Price(masked_s=0.3, flex_s=0.2), 1.0, "")
+    line = describe_overhead(Overhead(masked_s=0.3, flex_s=0.2), 1.0, "")
     (row,) = attention_rows(f"loss 1\nelaswave: {line}\nloss 2")
     assert "lose 300 ms" in row.remark
     assert "flex attention takes 20% of a step" in row.remark
     assert not row.is_problem
-    assert not [*attention_rows(f"elaswave: {describe_price(Price(masked_s=0.01, flex_s=0.01), 1.0, '')}")]
+    assert not [*attention_rows(f"elaswave: {describe_overhead(Overhead(masked_s=0.01, flex_s=0.01), 1.0, '')}")]
 
 
 def test_without_a_run_under_torchrun_the_last_values_are_shown():

@@ -62,7 +62,7 @@ def test_two_nodes_connect_the_owners_and_holders_of_snapshots():
     connected = set()
     for rank in range(16):
         rows._loop.workers.group = SimpleNamespace(rank=rank, members=nodes)
-        connected |= {(rank, partner) for partner in CommittedShards.remote_partners(rows, nodes)}
+        connected |= {(rank, partner) for partner in CommittedShards.remote_snapshot_peers(rows, nodes)}
     between_nodes = {(owner, holder) for owner, holder in routes if nodes[owner] != nodes[holder]}
     assert len(between_nodes) >= 16
     assert connected == between_nodes | {pair[::-1] for pair in between_nodes}

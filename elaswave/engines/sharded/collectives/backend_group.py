@@ -30,58 +30,64 @@ if TYPE_CHECKING:
 
 GATHERED_BYTES_MAX = 1 << 20  # up to this size of all addends, one gather is faster than the two halves of a sum
 
-Combine = Callable[[Sequence[torch.Tensor], torch.Tensor], None]  # makes its second argument of a row from each rank
+Combine = Callable[[Sequence[torch.Tensor], torch.Tensor], None]  # reduces one tensor per rank into its second argument
 
 
-def _add_in_order(rows: Sequence[torch.Tensor], out: torch.Tensor) -> None:
-    first, second, *others = rows
+def _add_in_order(by_rank: Sequence[torch.Tensor], out: torch.Tensor) -> None:
+    """Sum the tensors of all ranks into `out`, in order of rank, so that the rounding is reproducible."""
+    first, second, *others = by_rank
     torch.add(first, second, out=out)
     for other in others:
         out += other
 
 
-def _take_row(rank: int, rows: Sequence[torch.Tensor], out: torch.Tensor) -> None:
-    out.copy_(rows[rank])
+def _copy_from_rank(rank: int, by_rank: Sequence[torch.Tensor], out: torch.Tensor) -> None:
+    out.copy_(by_rank[rank])
 
 
-class CarriedGroup:
+class BackendGroup:
     """The operations of a `Group` of several workers, for contiguous tensors on any device. They raise PeerLost."""
 
     def __init__(self, engine: "ShardedEngine", group: Group) -> None:
+        """Wrap a `group` of workers, so that its collectives on device tensors use the collective backend."""
         self._engine = engine
         self._group = group
         self.rank = group.rank
         self.size = group.size
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        """All-gather `x` into the flat tensor `out`."""
         if x.is_cpu:  # it may be a gathered weight, which FSDP2 couldn't free once the transport has viewed it
             x = x.clone()
         if x.numel():
-            self._carry(x.device, x.is_floating_point(), lambda group: group.all_gather(x, out))
+            self._run_on_backend(x.device, x.is_floating_point(), lambda group: group.all_gather(x, out))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
         """Send and receive tensors in one batch of point-to-point messages, each given as (peer's rank, tensor)."""
         if tensors := [tensor for _, tensor in (*sends, *receives)]:
             are_floats = all(map(torch.is_floating_point, tensors))
-            self._carry(tensors[0].device, are_floats, lambda group: group.shift(sends, receives))
+            self._run_on_backend(tensors[0].device, are_floats, lambda group: group.shift(sends, receives))
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        """Sum `x` over all ranks in order of rank, and write this rank's chunk to `out`."""
         if x.is_cpu:
             self._group.reduce_scatter(x, out)
         else:
-            _add_in_order(self._own_parts(x), out)
+            _add_in_order(self._all_to_all(x), out)
 
     def all_reduce(self, x: torch.Tensor) -> None:
+        """Sum `x` in place over all ranks, in order of rank."""
         if x.is_cpu:
             self._group.all_reduce(x)
         else:
             self._combine(x.view(-1), _add_in_order)
 
     def broadcast(self, x: torch.Tensor, src: int) -> None:
+        """Overwrite `x` with the tensor of rank `src`."""
         if x.is_cpu:
             self._group.broadcast(x, src)
         else:
-            self._combine(x.view(-1), partial(_take_row, src))
+            self._combine(x.view(-1), partial(_copy_from_rank, src))
 
     def send(self, x: torch.Tensor, dst: int, tag: int) -> None:
         """Send a tensor over the built-in transport.
@@ -106,19 +112,19 @@ class CarriedGroup:
         unchanged.
         """
         if self.size == 2 or self.size * x.nbytes <= GATHERED_BYTES_MAX:
-            rows = x.new_empty(self.size, len(x))
-            self.all_gather(x, rows.view(-1))
-            combine(rows.unbind(), x)
+            by_rank = x.new_empty(self.size, len(x))
+            self.all_gather(x, by_rank.view(-1))
+            combine(by_rank.unbind(), x)
             return
         padding = -len(x) % self.size
-        whole = x if x.is_floating_point() and not padding else torch.cat([x, x.new_zeros(padding)])
-        own_part = x.new_empty(len(whole) // self.size)
-        combine(self._own_parts(whole), own_part)
-        self.all_gather(own_part, whole)
-        if whole is not x:
-            x.copy_(whole[: len(x)])
+        padded = x if x.is_floating_point() and not padding else torch.cat([x, x.new_zeros(padding)])
+        own_chunk = x.new_empty(len(padded) // self.size)
+        combine(self._all_to_all(padded), own_chunk)
+        self.all_gather(own_chunk, padded)
+        if padded is not x:
+            x.copy_(padded[: len(x)])
 
-    def _own_parts(self, x: torch.Tensor) -> Sequence[torch.Tensor]:
+    def _all_to_all(self, x: torch.Tensor) -> Sequence[torch.Tensor]:
         """Exchange equal parts of a flat tensor among all ranks, and return this worker's part from each rank."""
         outgoing = untracked(x).view(self.size, len(x) // self.size)
         incoming = untracked(torch.empty_like(outgoing)).unbind()
@@ -127,7 +133,7 @@ class CarriedGroup:
         self.shift([(peer, outgoing[peer]) for peer in peers], [(peer, incoming[peer]) for peer in peers])
         return incoming
 
-    def _carry(self, device: torch.device, are_floats: bool, work: Callable[[Carrying], None]) -> None:
+    def _run_on_backend(self, device: torch.device, are_floats: bool, operation: Callable[[Carrying], None]) -> None:
         """Run an operation on the collective backend, and wait for it unless an abort can do no harm.
 
         An aborted operation leaves arbitrary bytes. Floats within a loop over batches are harmless, as the workers
@@ -135,12 +141,12 @@ class CarriedGroup:
         """
         engine = self._engine
         if device.type == "cpu":
-            work(self._group)
+            operation(self._group)
             return
 
         def run(via: Via) -> None:
             transport = via(self._group)
-            work(transport)
+            operation(transport)
             if isinstance(transport, TorchGroup) and not (are_floats and engine.rounds.all_batches):
                 transport.confirm()
 

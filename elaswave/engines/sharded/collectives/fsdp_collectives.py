@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class Gather(AllGather):
+class FSDPAllGather(AllGather):
     """Takes the place of FSDP2's collective that gathers the weights of a unit."""
 
     def __init__(self, engine: "ShardedEngine", module: Any, name: str) -> None:
@@ -32,22 +32,24 @@ class Gather(AllGather):
     ) -> None:
         """Gather a unit's weights from all shards; if the others can't answer, fill in this worker's shard for all.
 
-        During a `ServedCheck`, only the checking worker gets the weights.
+        During a `SingleWorkerRecheck`, only the checking worker gets the weights.
         """
-        served_check = self._engine.served_check
-        if served_check.is_on and served_check.gather(self._module(), input_tensor, output_tensor):
+        single_worker_recheck = self._engine.single_worker_recheck
+        if single_worker_recheck.is_on and single_worker_recheck.gather(self._module(), input_tensor, output_tensor):
             return
         device = output_tensor.device
         self._engine.collectives.check_all_do(f"uses the sharded module {self._name} outside of job.share")
         self._engine.collectives.check_lockstep(f"gathers {self._name}")
         axes = self._engine.grid.shard_axes(group.size())
-        done = self._engine.collectives.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), axes)
-        if not done:  # this worker's shard stands in for all: zeros would become NaN where the model normalizes
+        is_gathered = self._engine.collectives.run_collective(
+            device, lambda group: group.all_gather(input_tensor, output_tensor), axes
+        )
+        if not is_gathered:  # this worker's shard stands in for all: zeros would become NaN where the model normalizes
             output_tensor.view(group.size(), -1).copy_(input_tensor.clone())
-        self._engine.ahead.after_collective()
+        self._engine.snapshot_overlap.after_collective()
 
 
-class _Unread(torch.Tensor):
+class _UnfilledBuffer(torch.Tensor):
     """A buffer for gradients that nobody reads. FSDP2 doesn't fill it, so it takes neither time nor pages."""
 
     @classmethod
@@ -56,24 +58,26 @@ class _Unread(torch.Tensor):
         return None if str(func) == "fsdp.chunk_cat" else super().__torch_function__(func, types, args, kwargs)
 
 
-class Reduce(ReduceScatter):
+class FSDPReduceScatter(ReduceScatter):
     """Takes the place of FSDP2's reduction for one unit.
 
-    The gradients go into the sums by `add`, which returns whether the script is kept from reading `.grad`. FSDP2 sets
-    that to the output, which so needs neither values nor a conversion. While `is_worthless`, `add` reads no gradients.
+    The gradients go into the sums by `add_gradients`, which returns whether the script is kept from reading `.grad`.
+    FSDP2 sets that to the output, which so needs neither values nor a conversion. While `is_batch_discarded`,
+    `add_gradients` reads no gradients.
     """
 
     def __init__(
         self,
         unit: Unit,
-        add: Callable[[Unit, torch.Tensor], bool],
+        add_gradients: Callable[[Unit, torch.Tensor], bool],
         buffers: BlockBuffers,
-        is_worthless: Callable[[], bool],
+        is_batch_discarded: Callable[[], bool],
     ) -> None:
+        """Store the callbacks and buffers with which the gradients of one FSDP2 unit are reduced."""
         self._unit = unit
-        self._add = add
+        self._add_gradients = add_gradients
         self._buffers = buffers
-        self._is_worthless = is_worthless
+        self._is_batch_discarded = is_batch_discarded
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Return an uninitialized buffer for the input or the output of a reduction.
@@ -83,7 +87,9 @@ class Reduce(ReduceScatter):
         output_dtype = dtype_if_reduced(self._unit, size[0])
         buffer = self._buffers.empty(int(size[0]), output_dtype or dtype, device)
         is_input = output_dtype is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
-        return buffer.as_subclass(_Unread) if is_input and device == CPU and self._is_worthless() else buffer
+        return (
+            buffer.as_subclass(_UnfilledBuffer) if is_input and device == CPU and self._is_batch_discarded() else buffer
+        )
 
     def __call__(
         self,
@@ -93,13 +99,13 @@ class Reduce(ReduceScatter):
         op: Any,
         async_op: bool = False,
     ) -> None:
-        """Add the gradients to the step's sums; the output, which becomes `.grad`, is zeroed if it may be read."""
-        if not self._add(self._unit, input_tensor.view(group.size(), -1)):
+        """Add the gradients to the step's sums instead of reducing them; zero the output if the script may read it."""
+        if not self._add_gradients(self._unit, input_tensor.view(group.size(), -1)):
             output_tensor.zero_()
 
-    def alone(self, reduced: torch.Tensor) -> None:
+    def after_reduction(self, reduced: torch.Tensor) -> None:
         """Add the gradients of a unit that has a single shard: FSDP2 then reduces nothing, and only calls this hook."""
         if not reduced.is_cpu:  # the hook has a stream of its own, and FSDP2 frees this once it has queued a cast there
             reduced.record_stream(torch.accelerator.current_stream())
         if self._unit.mesh_info.shard_mesh_size == 1:
-            self._add(self._unit, reduced.view(1, -1))
+            self._add_gradients(self._unit, reduced.view(1, -1))

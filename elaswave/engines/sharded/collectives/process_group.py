@@ -12,8 +12,8 @@ import torch.distributed as dist
 
 from elaswave.communicator.process_group import OPERATIONS, ElasticProcessGroup, completed_work
 from elaswave.communicator.spans import Messages
-from elaswave.engines.sharded.collectives.backend_group import CarriedGroup
-from elaswave.engines.sharded.collectives.side_stream import PostedMessages, run_beside
+from elaswave.engines.sharded.collectives.backend_group import BackendGroup
+from elaswave.engines.sharded.collectives.side_stream import PostedMessages, run_in_side_stream
 from elaswave.engines.sharded.fsdp.default_group import in_backward, name_of_group
 from elaswave.engines.sharded.grid import ALL
 from elaswave.errors import NotElastic, PeerLost
@@ -21,11 +21,11 @@ from elaswave.errors import NotElastic, PeerLost
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
-NOTHING = pickle.dumps(None)
+PICKLED_NONE = pickle.dumps(None)
 
 
-class Alone:
-    """Takes the place of a group while the others can't answer: all members seem to have what this one has.
+class FakeGroup:
+    """Stands in for a group while its other workers can't answer: all ranks seem to have this worker's data.
 
     Objects that another one would have sent are None.
     """
@@ -48,10 +48,10 @@ class Alone:
         """Fill a tensor with made-up data from which torch's object collectives unpickle None."""
         if x.dtype is torch.uint8:
             x.view(-1).copy_(
-                torch.frombuffer(bytearray(NOTHING), dtype=torch.uint8).repeat(len(x.view(-1)))[: x.numel()]
+                torch.frombuffer(bytearray(PICKLED_NONE), dtype=torch.uint8).repeat(len(x.view(-1)))[: x.numel()]
             )
         else:
-            x.fill_(len(NOTHING))  # torch sends an object's size before its bytes
+            x.fill_(len(PICKLED_NONE))  # torch sends an object's size before its bytes
 
     def shift(self, sends: Messages, receives: Messages) -> None:
         """Fill each receive with what was sent to the same rank if the sizes match, and otherwise with zeros.
@@ -76,35 +76,37 @@ class Alone:
 
 
 class JobGroup(ElasticProcessGroup):
-    """A torch process group of all members with the state, or of those along some `axes` of their `Grid`.
+    """A torch process group of all workers with the state, or of those along some `axes` of their `Grid`.
 
-    Within a step, operations never fail: if a worker fails, they return at once with worthless values, see `Alone`.
+    Within a step, operations never fail: if a worker fails, they return at once with invalid values, see `FakeGroup`.
     """
 
     def __init__(self, engine: "ShardedEngine", rank: int, size: int, axes: str | None = ALL) -> None:
+        """Create the process group of the ranks along `axes` of the grid; None stands for a group that is refused."""
         dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
         self._weak_engine = weakref.ref(engine)  # torch's caches keep groups for good, and an engine keeps its model
-        self._alone = Alone(rank, size)  # answers in place of the other workers while they can't
+        self._fake_group = FakeGroup(rank, size)  # answers in place of the other workers while they can't
         self._thread = threading.get_ident()
         self._axes = axes
 
     @property
     def _engine(self) -> "ShardedEngine":
+        """The engine of this group; raises NotElastic if its job has ended and it has been freed."""
         if (engine := self._weak_engine()) is None:
             reason = "needs the workers of a job that has ended"
             raise NotElastic("a sharded tensor", "torch.distributed", reason, "take its full_tensor() before that end")
         return engine
 
     @property
-    def group(self) -> CarriedGroup | Alone:  # pyrefly: ignore [bad-override]
-        """The transport for the next operation: the real workers, or `Alone` if there are none or they can't answer."""
+    def group(self) -> BackendGroup | FakeGroup:  # pyrefly: ignore [bad-override]
+        """The transport for the next operation: the real workers, or `FakeGroup` if no other one can answer."""
         engine = self._engine
-        if not (engine.is_live and self._axes and self._alone.size > 1):
-            return self._alone
-        return CarriedGroup(engine, engine.collectives.group_along(self._axes))
+        if not (engine.can_communicate and self._axes and self._fake_group.size > 1):
+            return self._fake_group
+        return BackendGroup(engine, engine.collectives.group_along(self._axes))
 
     def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
-        """Return a group of some members, or None if this worker isn't among them.
+        """Return a group of some workers, or None if this worker isn't among them.
 
         torch calls this, for example for a mesh's dimension.
         """
@@ -133,10 +135,10 @@ class JobGroup(ElasticProcessGroup):
         return self
 
     def getRank(self) -> int:
-        return self._alone.rank
+        return self._fake_group.rank
 
     def getSize(self) -> int:
-        return self._alone.size
+        return self._fake_group.size
 
     rank = getRank
     size = getSize
@@ -159,13 +161,15 @@ class JobGroup(ElasticProcessGroup):
         return self._post("recv", tensors, srcRank, tag)
 
     def _post(self, name: str, tensors: Any, rank: int, tag: int) -> dist.Work:
-        """Run a send or receive; within a batch and a model-parallel group, post it to travel with the others.
+        """Run a send or receive. Within a batch and a model-parallel group, defer it to batch it with the others.
 
         Posted messages are matched by their order, as NCCL does it.
         """
         self.check(name)
         engine = self._engine
-        if not (engine.is_live and engine.rounds.all_batches and self._axes and self._axes in engine.grid.inner_axes):
+        if not (
+            engine.can_communicate and engine.rounds.all_batches and self._axes and self._axes in engine.grid.inner_axes
+        ):
             return self.run(getattr(ElasticProcessGroup, name), (tensors, rank, tag))
         posted = engine.collectives.posted.get(self._axes)
         if posted is None or posted.work is not None:
@@ -182,17 +186,17 @@ class JobGroup(ElasticProcessGroup):
         In a batch, an asynchronous operation on a device runs in a side stream.
         """
         engine = self._engine
-        if not (engine.is_live and engine.rounds.all_batches):
+        if not (engine.can_communicate and engine.rounds.all_batches):
             return self._run_despite_failure(operation, arguments)
         engine.collectives.launch_posted()
         tensor = _first_tensor(arguments)
         if tensor is None or tensor.is_cpu or not getattr(arguments[-1], "asyncOp", False):
             return self._run_despite_failure(operation, arguments)
-        return run_beside(tensor.device, partial(self._run_despite_failure, operation, arguments), arguments)
+        return run_in_side_stream(tensor.device, partial(self._run_despite_failure, operation, arguments), arguments)
 
     @torch.no_grad()
     def _run_despite_failure(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
-        """Run an operation; if a worker fails in it, note that, and run the operation again with `Alone`.
+        """Run an operation; if a worker fails in it, note that, and run the operation again with `FakeGroup`.
 
         While the script writes a distributed checkpoint, PeerLost is raised instead.
         """
@@ -213,9 +217,9 @@ class JobGroup(ElasticProcessGroup):
         return loop.status.index >= 0 and loop.is_catching_up
 
     def check(self, operation: str) -> None:
-        """Raise ConfigError if the script may not use this operation here.
+        """Raise an error if the script may not call this `torch.distributed` operation at this place.
 
-        Also make the step wait for its snapshot if the operation is not to be repeated.
+        Also make the step wait for its snapshot if the operation must not be repeated after a failure.
         """
         if self._thread != threading.get_ident() and not in_backward():
             reason = "is used by another thread than the one that has joined the job"
@@ -244,8 +248,8 @@ class JobGroup(ElasticProcessGroup):
             )
             raise NotElastic("torch.distributed", operation, reason, remedy)
         if self._engine.loop.status.has_asked_for_main and not self._engine.loop.status.is_computing:
-            self._engine.ahead.must_wait = True  # it may send values that only the main worker has computed
-        self._engine.ahead.must_wait |= self._engine.unsharded_tensors.writes
+            self._engine.snapshot_overlap.must_wait = True  # it may send values that only the main worker has computed
+        self._engine.snapshot_overlap.must_wait |= self._engine.unsharded_tensors.writes
         if self._axes is None:
             reason = "is used with a group that isn't one of a device mesh"
             raise NotElastic("torch.distributed", operation, reason, "take one of init_device_mesh")
@@ -253,8 +257,8 @@ class JobGroup(ElasticProcessGroup):
 
 def _for_each(operation: Callable[..., dist.Work], group: JobGroup, outputs: Any, inputs: Any, opts: Any) -> dist.Work:
     """Run a collective on each pair of output and input in turn, in place of its coalesced form."""
-    for output, given in zip(outputs, inputs, strict=True):
-        operation(group, output, given, opts)
+    for output, input_tensor in zip(outputs, inputs, strict=True):
+        operation(group, output, input_tensor, opts)
     return completed_work(list(outputs))
 
 
@@ -264,13 +268,14 @@ def _shift(group: JobGroup, sends: Messages, receives: Messages) -> dist.Work:
 
 
 def _first_tensor(value: Any) -> torch.Tensor | None:
+    """Return the first tensor in nested lists and tuples, or None."""
     for item in value if isinstance(value, list | tuple) else ():
         if (tensor := item if isinstance(item, torch.Tensor) else _first_tensor(item)) is not None:
             return tensor
     return None
 
 
-def _surviving_operation(name: str) -> Callable[..., dist.Work]:
+def _fault_tolerant_method(name: str) -> Callable[..., dist.Work]:
     """Return the `JobGroup` method for a collective, which checks its use and survives a worker's failure."""
     operation = getattr(ElasticProcessGroup, name)
 
@@ -283,4 +288,4 @@ def _surviving_operation(name: str) -> Callable[..., dist.Work]:
 
 for _name in OPERATIONS:
     if _name not in vars(JobGroup):
-        setattr(JobGroup, _name, _surviving_operation(_name))
+        setattr(JobGroup, _name, _fault_tolerant_method(_name))

@@ -9,7 +9,7 @@ from elaswave.base.device import CPU
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Messages
 from elaswave.engines.sharded.collectives.side_stream import PostedMessages
-from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.component import EngineComponent
 from elaswave.engines.sharded.guards import check_same_block
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.script.assigned import assigned
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
-class Collectives(EnginePart):
+class Collectives(EngineComponent):
     """The communication among the workers of a sharded model, with checks that they all do the same.
 
     Attributes:
@@ -34,17 +34,17 @@ class Collectives(EnginePart):
         self.wants_only_shapes = False
         self.posted = dict[str, PostedMessages]()
 
-    def communicate(self, work: Callable[[], Result]) -> Result | None:
-        """Run `work`, which communicates for the script, and return its result; None if the others can't answer.
+    def communicate(self, operation: Callable[[], Result]) -> Result | None:
+        """Run `operation`, which communicates, and return its result; return None if a worker has failed.
 
-        A failure is noted instead of raised, as the script must not see it.
+        The failure is recorded instead of raised, as the script must not see it. In a replay, nothing runs.
         """
         engine = self._engine
         # Once a step has communicated outside of its batches, a standby can no longer join that step.
-        engine.swap.has_communicated |= not self._loop.status.is_computing
-        if engine.is_live and not engine.served_check.is_on:
+        engine.standby_swap.has_communicated |= not self._loop.status.is_computing
+        if engine.can_communicate and not engine.single_worker_recheck.is_on:
             try:
-                return work()
+                return operation()
             except PeerLost:
                 engine.interruption.note_failure()
         return None
@@ -56,36 +56,45 @@ class Collectives(EnginePart):
         batches.
         """
         engine = self._engine
-        engine.swap.has_communicated |= not self._loop.status.is_computing
-        has_all = engine.grid.stride(axes)[0] == engine.grid.size
-        return self._loop.workers.group if has_all else self._member.mesh.group(axes)
+        engine.standby_swap.has_communicated |= not self._loop.status.is_computing
+        spans_all_workers = engine.grid.stride(axes)[0] == engine.grid.size
+        return self._loop.workers.group if spans_all_workers else self._member.mesh.group(axes)
 
-    def carried_groups(self) -> list[Group]:
+    def backend_groups(self) -> list[Group]:
         """Return the groups of workers for which the collective backend, such as NCCL, needs a communicator."""
-        return [*map(self.group_along, self._engine.grid.carried_axes)]
+        return [*map(self.group_along, self._engine.grid.backend_axes)]
 
-    def carry(self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str) -> bool:
+    def run_collective(self, device: torch.device, operation: Callable[[CollectiveGroup], object], axes: str) -> bool:
         """Run a collective for the script along some axes of the `Grid`; return whether its result is valid.
 
         All workers call this, each for its own group.
 
-        In a loop over batches it is only queued in the present stream; the vote behind that loop tells if it worked.
+        In a loop over batches it is only queued in the current stream; the vote after that loop tells if it worked.
         """
         self.check_not_ended("its forward")
-        self.communicate(lambda: self.carry_now(device, work, axes, is_queued=bool(self._engine.rounds.all_batches)))
-        return self._engine.is_live
+        self.communicate(
+            lambda: self.run_collective_or_raise(
+                device, operation, axes, is_queued=bool(self._engine.rounds.all_batches)
+            )
+        )
+        return self._engine.can_communicate
 
-    def carry_now(
-        self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str, *, is_queued: bool = False
+    def run_collective_or_raise(
+        self,
+        device: torch.device,
+        operation: Callable[[CollectiveGroup], object],
+        axes: str,
+        *,
+        is_queued: bool = False,
     ) -> None:
-        """Run a collective, `work`, among the workers along some axes of the `Grid`. Unlike `carry`, raise PeerLost.
+        """Run a collective among the workers along some axes of the `Grid`; raise PeerLost if one of them fails.
 
         The engine uses this for its own purposes. With `is_queued`, the collective is only queued in the device's
-        present stream.
+        current stream.
         """
-        transport = self._member.collective_backend.order if is_queued else self._member.collective_backend.carry
+        run_on_backend = self._member.collective_backend.order if is_queued else self._member.collective_backend.carry
         group = self.group_along(axes)
-        transport(self._loop.workers.group, self.carried_groups(), device, lambda via: work(via(group)))
+        run_on_backend(self._loop.workers.group, self.backend_groups(), device, lambda via: operation(via(group)))
 
     def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
         """Queue point-to-point sends and receives between devices; raises PeerLost.
@@ -97,7 +106,7 @@ class Collectives(EnginePart):
             group.shift(sends, receives)
             return
         self._member.collective_backend.order(
-            group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives)
+            group, self.backend_groups(), device, lambda via: via(group).shift(sends, receives)
         )
 
     def launch_posted(self) -> None:
@@ -108,7 +117,7 @@ class Collectives(EnginePart):
         while self.posted:
             self.posted.popitem()[1].launch()
 
-    def for_shapes(self, work: Callable[..., Result]) -> Callable[..., Result]:
+    def for_shapes(self, operation: Callable[..., Result]) -> Callable[..., Result]:
         """Wrap a function so that it may communicate before the first loop.
 
         Its collectives then return the right shapes, but no valid values.
@@ -116,7 +125,7 @@ class Collectives(EnginePart):
 
         def run(*arguments: Any, **options: Any) -> Result:
             with assigned(self, wants_only_shapes=True):
-                return work(*arguments, **options)
+                return operation(*arguments, **options)
 
         return run
 
@@ -126,7 +135,7 @@ class Collectives(EnginePart):
             self.communicate(lambda: self._loop.workers.gather(activity, None))
 
     def check_lockstep(self, activity: str) -> None:
-        """Check, in a loop over batches, that the workers' next collective is for the same block."""
+        """Check, in a loop over batches, that all workers' next collective is for the same FSDP2 module."""
         self.launch_posted()
         if self._engine.rounds.all_batches:
             self.communicate(lambda: check_same_block(self._member, self._loop.workers.group, activity))

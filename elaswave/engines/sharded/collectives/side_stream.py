@@ -22,24 +22,27 @@ def _stream_of(device: torch.device) -> torch.Stream:
 
 
 class QueuedWork(dist.Work):
-    """Keeps the tensors of an operation until the stream that has made them is ordered behind it.
+    """Keeps the tensors of an operation until the stream that has made them waits for it.
 
     `record_stream` would keep them for as long as the host runs ahead of the device, which may be a whole batch.
     """
 
-    def __init__(self, tensors: Any, result: list[torch.Tensor], origin: torch.Stream, done: torch.Event) -> None:
+    def __init__(
+        self, tensors: Any, result: list[torch.Tensor], calling_stream: torch.Stream, done: torch.Event
+    ) -> None:
+        """Hold the `tensors` of a collective in the side stream until the event `done` has been waited for."""
         super().__init__()
         self._tensors = tensors
         self._result = result
-        self._origin = origin
+        self._calling_stream = calling_stream
         self._done = done
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
-        """Order the present stream, and the one that began the operation, behind it; the host doesn't wait."""
-        present = torch.accelerator.current_stream()
-        present.wait_event(self._done)
-        if present != self._origin:
-            self._origin.wait_event(self._done)
+        """Make the current stream, and the one that began the operation, wait for it; the host doesn't wait."""
+        current_stream = torch.accelerator.current_stream()
+        current_stream.wait_event(self._done)
+        if current_stream != self._calling_stream:
+            self._calling_stream.wait_event(self._done)
         self._tensors = None
         return True
 
@@ -57,25 +60,25 @@ class QueuedWork(dist.Work):
         """If nobody has waited, make the original stream wait, so that it can't reuse the tensors' memory too soon."""
         if self._tensors is not None:
             with suppress(RuntimeError):  # raised if the device has failed
-                self._origin.wait_event(self._done)
+                self._calling_stream.wait_event(self._done)
 
 
-def run_beside(
+def run_in_side_stream(
     device: torch.device, operation: Callable[[], dist.Work], tensors: Any, ready: torch.Event | None = None
 ) -> dist.Work:
     """Run an operation in the device's side stream, and return its work.
 
-    `tensors`: all that the operation uses. They are `ready` at that event, by default when the present stream has come
+    `tensors`: all that the operation uses. They are `ready` at that event, by default when the current stream has come
     to here.
     """
-    origin = torch.accelerator.current_stream()
+    calling_stream = torch.accelerator.current_stream()
     stream = _stream_of(device)
-    if origin == stream:  # as part of another operation
+    if calling_stream == stream:  # as part of another operation
         return operation()
     stream.wait_event(ready or record_event(device))
     with stream:
         result = operation().result()
-        return QueuedWork(tensors, result, origin, record_event(device))
+        return QueuedWork(tensors, result, calling_stream, record_event(device))
 
 
 class PostedMessages(dist.Work):
@@ -86,6 +89,7 @@ class PostedMessages(dist.Work):
     """
 
     def __init__(self, shift: Callable[[Sequence[Any], Sequence[Any]], dist.Work]) -> None:
+        """Begin an empty batch of point-to-point messages; `shift` later runs them all, as `batch_isend_irecv` does."""
         super().__init__()
         self._shift = shift
         self._sends = list[tuple[int, torch.Tensor]]()
@@ -111,7 +115,7 @@ class PostedMessages(dist.Work):
             if self._ready is None:
                 self.work = self._shift(*messages)
             else:
-                self.work = run_beside(self._device, lambda: self._shift(*messages), messages, self._ready)
+                self.work = run_in_side_stream(self._device, lambda: self._shift(*messages), messages, self._ready)
         return self.work
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:

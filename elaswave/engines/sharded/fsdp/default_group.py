@@ -41,14 +41,14 @@ def make_group(group: dist.ProcessGroup, first_name: int = 0) -> None:
     distributed_c10d._unregister_all_process_groups()
     if BACKEND not in dist.Backend.backend_list:
         devices = ["cpu", *({accelerator.type} if (accelerator := torch.accelerator.current_accelerator()) else ())]
-        dist.Backend.register_backend(BACKEND, lambda *_: _making[-1], extended_api=True, devices=devices)
+        dist.Backend.register_backend(BACKEND, lambda *_: _group_to_return[-1], extended_api=True, devices=devices)
     _clear_sharding_prop_cache()  # its keys don't tell meshes of one size apart, though this worker's rank may differ
-    _making[:] = [group]  # the backend's factory above returns this group
+    _group_to_return[:] = [group]  # the backend's factory above returns this group
     distributed_c10d._world.group_count = first_name
     _init_process_group(BACKEND, store=dist.HashStore(), rank=group.rank(), world_size=group.size())
 
 
-_making = list[dist.ProcessGroup]()
+_group_to_return = list[dist.ProcessGroup]()
 ended_meshes = WeakValueDictionary[int, DeviceMesh]()  # by identity: they equal later meshes of their size
 _init_process_group = dist.init_process_group  # a job replaces it for scripts
 
@@ -58,7 +58,7 @@ def leave_group() -> None:
 
     torch's caches keep these meshes alive, and a later job must not take them for its own.
     """
-    ended_meshes.update((id(thing), thing) for thing in live_instances(DeviceMesh))
+    ended_meshes.update((id(mesh), mesh) for mesh in live_instances(DeviceMesh))
     dist.destroy_process_group()
 
 
@@ -75,6 +75,6 @@ def in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
-def launched(name: str) -> str:
+def launcher_variable(name: str) -> str:
     """Return the launcher's `RANK` or `WORLD_SIZE`, or its value for a single process if it is not set."""
     return os.environ.get(name, {"RANK": "0", "WORLD_SIZE": "1"}[name])

@@ -14,18 +14,22 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from elaswave.engines.sharded.grid import AXES_BY_NAME, Degrees, Grid
 from elaswave.errors import NotElastic
-from elaswave.state.placeholders import WHOLE, ShardedLeaf
+from elaswave.state.placeholders import REPLICATED, ShardedTensorInfo
 
 
-def rows_of(length: int, parts: int, index: int) -> range:
-    """Return the rows of shard `index`, as torch cuts a tensor of this length into `parts` chunks."""
-    width = -(-length // parts)
-    return range(min(index * width, length), min((index + 1) * width, length))
+def shard_rows(length: int, num_chunks: int, index: int) -> range:
+    """Return the range of chunk `index`, as `torch.chunk` splits a dimension of this length into `num_chunks`."""
+    chunk_size = -(-length // num_chunks)
+    return range(min(index * chunk_size, length), min((index + 1) * chunk_size, length))
 
 
-def rows_in(leaf: ShardedLeaf, grid: Grid, rank: int) -> range:
-    """Return a rank's rows of the piece of a tensor that model parallelism has left to it."""
-    return rows_of(leaf.partner_shape[0], grid.num_parts // leaf.partners, grid.part_of(rank) // leaf.partners)
+def local_rows(tensor_info: ShardedTensorInfo, grid: Grid, rank: int) -> range:
+    """Return the range along dimension 0 that a rank has of a tensor, after model parallelism has split it."""
+    return shard_rows(
+        tensor_info.mp_local_shape[0],
+        grid.replica_size // tensor_info.mp_size,
+        grid.shard_id_of(rank) // tensor_info.mp_size,
+    )
 
 
 def local_shard_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -47,36 +51,38 @@ def is_of_experts(dimension_names: tuple[str, ...] | None) -> bool:
     )
 
 
-def leaf_of(tensor: torch.Tensor, degrees: Degrees) -> ShardedLeaf:
+def tensor_info_of(tensor: torch.Tensor, degrees: Degrees) -> ShardedTensorInfo:
     """Return the description of how a tensor of a sharded model is divided among the workers."""
-    return leaf_for(sharding_of(tensor), degrees)
+    return tensor_info_for(sharding_of(tensor), degrees)
 
 
 @lru_cache(maxsize=1 << 10)
-def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
-    """Return the `ShardedLeaf` for a sharding; raise NotElastic unless it shards dimension 0."""
+def tensor_info_for(sharding: Sharding, degrees: Degrees) -> ShardedTensorInfo:
+    """Return the `ShardedTensorInfo` for a sharding; raise NotElastic unless it shards dimension 0."""
     placements, shape, dtype, dimension_names = sharding
-    partners = degrees.experts if is_of_experts(dimension_names) else degrees.tensor
+    mp_size = degrees.experts if is_of_experts(dimension_names) else degrees.tensor
     # After those of replicas comes FSDP2's placement, and then at most one of tensor or expert parallelism.
-    fsdp, *inner = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
-    if not isinstance(fsdp, Shard | _StridedShard) or fsdp.dim or len(inner) > 1:
+    fsdp_placement, *mp_placements = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
+    if not isinstance(fsdp_placement, Shard | _StridedShard) or fsdp_placement.dim or len(mp_placements) > 1:
         reason = "is a DTensor that isn't sharded on dimension 0"
         raise NotElastic("job.keep", str(placements), reason, "keep its full_tensor()")
-    divided_dim = None if not inner else inner[0].dim if isinstance(inner[0], Shard) else WHOLE
-    return ShardedLeaf(tuple(shape), dtype, partners, divided_dim)
+    divided_dim = (
+        None if not mp_placements else mp_placements[0].dim if isinstance(mp_placements[0], Shard) else REPLICATED
+    )
+    return ShardedTensorInfo(tuple(shape), dtype, mp_size, divided_dim)
 
 
-def part_of(whole: torch.Tensor, like: Any) -> torch.Tensor:
-    """Return this worker's part of an unsharded tensor, as a view that is cut like the sharded tensor `like`.
+def local_slice_of(unsharded: torch.Tensor, like: Any) -> torch.Tensor:
+    """Return the view of an unsharded tensor that is this worker's local shard, if it is sharded like `like`.
 
-    Tensor-parallel partners divide the tensor first, then it is sharded by rows.
+    Tensor parallelism splits the tensor first, and then FSDP2 shards dimension 0.
     """
-    places = [*zip(like.placements, like.device_mesh.shape, like.device_mesh.get_coordinate() or (), strict=True)]
-    for placement, parts, index in reversed(places):
+    mesh_dims = [*zip(like.placements, like.device_mesh.shape, like.device_mesh.get_coordinate() or (), strict=True)]
+    for placement, num_chunks, index in reversed(mesh_dims):
         if isinstance(placement, Shard | _StridedShard):
-            rows = rows_of(whole.shape[placement.dim], parts, index)
-            whole = whole.narrow(placement.dim, rows.start, len(rows))
-    return whole
+            rows = shard_rows(unsharded.shape[placement.dim], num_chunks, index)
+            unsharded = unsharded.narrow(placement.dim, rows.start, len(rows))
+    return unsharded
 
 
 def on_mesh(shard: torch.Tensor, shape: torch.Size, mesh: DeviceMesh) -> DTensor:
@@ -97,8 +103,8 @@ def dtensor_like(shard: torch.Tensor, like: Any) -> DTensor:
     return DTensor.__new__(DTensor, shard, like._spec, requires_grad=False)
 
 
-def gradient_of(part: Any, shard: torch.Tensor) -> DTensor:
+def gradient_of(fsdp_param: Any, shard: torch.Tensor) -> DTensor:
     """Wrap a local shard, of any dtype and on any device, as the gradient of one of torch's `FSDPParam`s."""
-    parameter = part.sharded_param
-    is_alike = (shard.dtype, shard.device) == (parameter.dtype, parameter.device)
-    return dtensor_like(shard if is_alike else shard.to(parameter.device, parameter.dtype), parameter)
+    parameter = fsdp_param.sharded_param
+    has_same_dtype_and_device = (shard.dtype, shard.device) == (parameter.dtype, parameter.device)
+    return dtensor_like(shard if has_same_dtype_and_device else shard.to(parameter.device, parameter.dtype), parameter)

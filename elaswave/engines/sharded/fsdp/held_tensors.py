@@ -46,18 +46,20 @@ def unwatch(tensor: Any) -> None:
 
 def all_dtensors() -> list[torch.Tensor]:
     """Return all DTensors of this process, except parameters."""
-    every = live_instances(*SHARDED_TYPES)
-    return [thing for thing in every if type(thing) in SHARDED_TYPES and not isinstance(thing, nn.Parameter)]
+    instances = live_instances(*SHARDED_TYPES)
+    return [
+        instance for instance in instances if type(instance) in SHARDED_TYPES and not isinstance(instance, nn.Parameter)
+    ]
 
 
-def place_in_memory(tensor: torch.Tensor) -> tuple[int, int]:
+def storage_and_offset(tensor: torch.Tensor) -> tuple[int, int]:
     """Return the storage and offset at which a plain tensor begins; unlike an address, they tell empty ones apart."""
     return tensor.untyped_storage()._cdata, int(tensor.storage_offset())
 
 
-def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
+def storage_key_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
     """Return a key that is the same for all aliases of a sharded tensor, even if its local shard is empty."""
-    return *place_in_memory(_LOCAL_SHARD.__get__(tensor)), tensor.shape
+    return *storage_and_offset(_LOCAL_SHARD.__get__(tensor)), tensor.shape
 
 
 def free_local_shard(tensor: Any) -> None:
@@ -66,7 +68,7 @@ def free_local_shard(tensor: Any) -> None:
     _LOCAL_SHARD.__set__(tensor, shard.new_empty(()).expand_as(shard))  # same shape, but memory for only one element
 
 
-def point_to(tensor: Any, other: Any) -> None:
+def make_alias_of(tensor: Any, other: Any) -> None:
     """Make a sharded tensor an alias of another one, with the same local shard and spec."""
     unwatch(tensor)
     tensor._local_tensor = _LOCAL_SHARD.__get__(other).detach()

@@ -10,7 +10,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather, ReduceScatter
 from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
 
-from elaswave.engines.sharded.fsdp.units import Unit, trained_parts
+from elaswave.engines.sharded.fsdp.units import Unit, trained_params
 
 __all__ = ["AllGather", "ReduceScatter"]
 
@@ -54,37 +54,37 @@ def reduce_each_batch(unit: Unit) -> None:
 
 
 class _SkipsGathers(AlwaysReduces):
-    is_worthless: Callable[[], bool]
+    is_batch_discarded: Callable[[], bool]
 
     def unshard(self, *arguments: Any, **options: Any) -> None:
         """Gather the weights; if the batch's results will be discarded, fill them with copies of the local shard."""
-        if not self.is_worthless() or self.is_unsharded or self._all_gather_result is not None:
+        if not self.is_batch_discarded() or self.is_unsharded or self._all_gather_result is not None:
             return super().unshard(*arguments, **options)
-        for part in self.fsdp_params:
-            part.alloc_all_gather_outputs()
-            (whole,) = part.all_gather_outputs
-            shard = part._sharded_param_data.detach()
-            whole.data.view(-1, len(shard)).copy_(shard)  # by `data`, as autograd has saved the version for backward
+        for fsdp_param in self.fsdp_params:
+            fsdp_param.alloc_all_gather_outputs()
+            (output,) = fsdp_param.all_gather_outputs
+            shard = fsdp_param._sharded_param_data.detach()
+            output.data.view(-1, len(shard)).copy_(shard)  # by `data`, as autograd has saved the version for backward
         return self._to_unsharded()
 
 
-def skip_gathers(unit: Unit, is_worthless: Callable[[], bool]) -> None:
+def skip_gathers(unit: Unit, is_batch_discarded: Callable[[], bool]) -> None:
     """Let a unit do without FSDP2's buffer and its copies in batches whose gathers no other worker answers.
 
     On a CPU these can take longer than the computation.
     """
-    shards = [part._sharded_param_data for part in unit.fsdp_params]
+    shards = [fsdp_param._sharded_param_data for fsdp_param in unit.fsdp_params]
     if all(type(shard) is torch.Tensor and len(shard) for shard in shards):
         unit.__class__ = _SkipsGathers
-        unit.is_worthless = is_worthless
+        unit.is_batch_discarded = is_batch_discarded
 
 
-def accumulates_apart(part: Any) -> bool:
+def has_accumulated_grad_field(fsdp_param: Any) -> bool:
     """Return whether an `FSDPParam` accumulates gradients in a field of its own, `unsharded_accumulated_grad`.
 
     In torch 2.16, autograd accumulates in `.grad`, and this field is only a read-only name of that.
     """
-    return "unsharded_accumulated_grad" in vars(part)
+    return "unsharded_accumulated_grad" in vars(fsdp_param)
 
 
 class Accumulates(FSDPParamGroup):
@@ -93,11 +93,15 @@ class Accumulates(FSDPParamGroup):
 
         Accumulated gradients are widened, so these zeros must be as wide.
         """
-        parts = [*filter(accumulates_apart, trained_parts(self))]
-        dtypes = {sums.dtype for part in parts if (sums := part.unsharded_accumulated_grad) is not None}
-        for part in parts if self.reduce_grads and dtypes else ():
-            if part.unsharded_accumulated_grad is None:
-                part.unsharded_accumulated_grad = torch.zeros_like(part.unsharded_param, dtype=next(iter(dtypes)))
+        fsdp_params = [*filter(has_accumulated_grad_field, trained_params(self))]
+        dtypes = {
+            sums.dtype for fsdp_param in fsdp_params if (sums := fsdp_param.unsharded_accumulated_grad) is not None
+        }
+        for fsdp_param in fsdp_params if self.reduce_grads and dtypes else ():
+            if fsdp_param.unsharded_accumulated_grad is None:
+                fsdp_param.unsharded_accumulated_grad = torch.zeros_like(
+                    fsdp_param.unsharded_param, dtype=next(iter(dtypes))
+                )
         super().post_backward(*unused)
 
 
@@ -110,22 +114,25 @@ def pack_gradients_unwidened(unit: Unit) -> None:
     """Reduce narrower gradients than float32 as they are: widening them changes no value.
 
     From torch 2.15 on, float32 is the default, and each parameter has a policy of its own. Some gradients are widened
-    before they are summed over tensor-parallel partners, which does change values.
+    before they are summed over tensor-parallel ranks, which does change values.
     """
-    parts = unit.fsdp_params
-    policy = parts[0].mp_policy
+    fsdp_params = unit.fsdp_params
+    policy = fsdp_params[0].mp_policy
     if policy.reduce_dtype not in (None, torch.float32) or policy.param_dtype not in (torch.bfloat16, torch.float16):
         return
-    if any(part.mp_policy != policy or getattr(part, "may_reduce_grad_outside_dp", False) for part in parts):
+    if any(
+        fsdp_param.mp_policy != policy or getattr(fsdp_param, "may_reduce_grad_outside_dp", False)
+        for fsdp_param in fsdp_params
+    ):
         return
-    for holder in (unit, *parts):
+    for holder in (unit, *fsdp_params):
         holder.mp_policy = replace(policy, reduce_dtype=policy.param_dtype)
     unit._init_mp_dtypes()
 
 
 def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtype | None:
     """Return the dtype of `.grad` if a buffer of this size is the output of a reduction among workers, else None."""
-    trained = trained_parts(unit)
-    own_elements = sum(part.padded_sharded_param_size.numel() for part in trained)
+    trained = trained_params(unit)
+    own_elements = sum(fsdp_param.padded_sharded_param_size.numel() for fsdp_param in trained)
     is_output = trained and unit.mesh_info.shard_mesh_size > 1 and num_elements == own_elements
     return trained[0].orig_dtype if is_output else None  # FSDP2 allows only one among those that are trained

@@ -27,15 +27,15 @@ def units_of(modules: Sequence[nn.Module]) -> list[tuple[Any, Unit]]:
     Each unit is paired with its first module, and each bucket with itself.
     """
     units = []
-    for module in (inner for root in modules for inner in root.modules() if isinstance(inner, FSDPModule)):
+    for module in (submodule for root in modules for submodule in root.modules() if isinstance(submodule, FSDPModule)):
         for unit in module._get_fsdp_state()._fsdp_param_groups:
             if module is unit.modules[0]:
                 _check(module, unit)
                 units.append((module, unit))
-    of_unsharded_models = (
-        bucket for root in modules for inner in root.modules() for bucket in buckets_by_model.get(inner, ())
+    buckets = (
+        bucket for root in modules for submodule in root.modules() for bucket in buckets_by_model.get(submodule, ())
     )
-    return units + [(bucket, bucket) for bucket in dict.fromkeys(of_unsharded_models)]
+    return units + [(bucket, bucket) for bucket in dict.fromkeys(buckets)]
 
 
 def name_of_module(module: Any) -> str:
@@ -53,9 +53,9 @@ def block_names(models: Sequence[nn.Module]) -> dict[nn.Module, str]:
 
 def _check(module: FSDPModule, unit: Unit) -> None:
     """Raise NotElastic if a unit uses a feature of `fully_shard` that is not supported."""
-    partners = dist.get_world_size() // unit.mesh_info.mesh.size()
+    mp_size = dist.get_world_size() // unit.mesh_info.mesh.size()
     # the number of workers in the mesh of a gathered parameter
-    spanned = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else partners
+    unsharded_mesh_size = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else mp_size
     if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
         reason = "is on a process group of its own"
         remedy = "leave out init_process_group, as ew.join() takes its place"
@@ -68,39 +68,44 @@ def _check(module: FSDPModule, unit: Unit) -> None:
     elif unit.post_forward_mesh_info not in (None, unit.mesh_info):
         reason = "has a number as reshard_after_forward"
         remedy = "give True or False"
-    elif any(part.fsdp_placement.dim for part in unit.fsdp_params):
+    elif any(fsdp_param.fsdp_placement.dim for fsdp_param in unit.fsdp_params):
         reason = "is cut along another dimension than the first"
         remedy = "leave out shard_placement_fn"
-    elif any(hasattr(part._sharded_local_tensor, "fsdp_pre_all_gather") for part in unit.fsdp_params):
+    elif any(hasattr(fsdp_param._sharded_local_tensor, "fsdp_pre_all_gather") for fsdp_param in unit.fsdp_params):
         reason = "has parameters of a special type, as for float8, which is not supported yet"
         remedy = "use plain ones"
-    elif any(part.sharded_param.grad_dtype != part.sharded_param.dtype for part in unit.fsdp_params):
+    elif any(fsdp_param.sharded_param.grad_dtype != fsdp_param.sharded_param.dtype for fsdp_param in unit.fsdp_params):
         # from 2.15 on, such parameters change their places in the buffer of gradients
         reason = "has parameters with a grad_dtype of their own"
         remedy = "leave that out, as gradients are summed exactly"
-    elif any(part.is_dtensor and part._unsharded_dtensor_spec.mesh.size() != spanned for part in unit.fsdp_params):
+    elif any(
+        fsdp_param.is_dtensor and fsdp_param._unsharded_dtensor_spec.mesh.size() != unsharded_mesh_size
+        for fsdp_param in unit.fsdp_params
+    ):
         reason = "has another mesh than its layers"
         remedy = "give fully_shard all workers but the tensor-parallel partners"
     else:
-        for part in unit.fsdp_params:
-            if part.is_dtensor:
-                _check_even(module, part, partners)
+        for fsdp_param in unit.fsdp_params:
+            if fsdp_param.is_dtensor:
+                _check_even(module, fsdp_param, mp_size)
         return
     raise NotElastic("fully_shard", name_of_module(module), reason, remedy)
 
 
-def _check_even(module: Any, part: Any, partners: int) -> None:
-    """Raise NotElastic if the tensor-parallel partners can't have equal parts of one of torch's `FSDPParam`s."""
-    spec = part._unsharded_dtensor_spec
+def _check_even(module: Any, fsdp_param: Any, mp_size: int) -> None:
+    """Raise NotElastic if the tensor-parallel ranks can't evenly split one of torch's `FSDPParam`s."""
+    spec = fsdp_param._unsharded_dtensor_spec
     sizes = [spec.shape[placement.dim] for placement in spec.placements if isinstance(placement, Shard)]
-    if not sizes or sizes[0] % partners == 0:
+    if not sizes or sizes[0] % mp_size == 0:
         return
-    name = next((name for name, parameter in module.named_parameters() if parameter is part.sharded_param), "a weight")
-    reason = f"has {name} of shape {tuple(spec.shape)}, which {partners} tensor-parallel partners can't divide evenly"
-    remedy = f"pad {sizes[0]} to {-(-sizes[0] // partners) * partners}, or leave this layer out of parallelize_module"
+    name = next(
+        (name for name, parameter in module.named_parameters() if parameter is fsdp_param.sharded_param), "a weight"
+    )
+    reason = f"has {name} of shape {tuple(spec.shape)}, which {mp_size} tensor-parallel partners can't divide evenly"
+    remedy = f"pad {sizes[0]} to {-(-sizes[0] // mp_size) * mp_size}, or leave this layer out of parallelize_module"
     raise NotElastic("fully_shard", name_of_module(module), reason, remedy)
 
 
-def trained_parts(unit: Unit) -> list[Any]:
+def trained_params(unit: Unit) -> list[Any]:
     """Return the `FSDPParam`s of a unit whose gradients are reduced."""
-    return [part for part in unit.fsdp_params if part.sharded_param.requires_grad]
+    return [fsdp_param for fsdp_param in unit.fsdp_params if fsdp_param.sharded_param.requires_grad]

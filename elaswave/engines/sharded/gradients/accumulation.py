@@ -8,7 +8,7 @@ from torch import nn
 from elaswave.base.device_copies import PendingRead
 from elaswave.communicator.group import Group
 from elaswave.config import Numerics
-from elaswave.engines.sharded.gradients.combined_sums import MixedSums
+from elaswave.engines.sharded.gradients.combined_sums import CombinedSums
 from elaswave.engines.sharded.gradients.sharded_sums import ShardedSums, axes_with_direct_sends
 from elaswave.errors import PeerLost
 from elaswave.script.kept import is_sharded
@@ -31,63 +31,72 @@ class ShardedGradients(Gradients):
     """The gradient sums of a job that has both plain and sharded parameters."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        super().__init__(engine.kept, engine.member.config.training.numerics)
+        """Set up gradient accumulation, and tell the collective backend which workers it must connect directly."""
+        super().__init__(engine.registered, engine.member.config.training.numerics)
         self._engine = engine
-        self._compared = list[Digests]()  # digests of the sums after each of the determinism check's two computations
+        # digests of the sums after each of the determinism check's two computations
+        self._determinism_digests = list[Digests]()
         self.sharded_sums: ShardedSums | None = None
         self._num_elements = 0  # elements of all trained parameters
         self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # the cache of `_axes_with_direct_sends`
         # These two callbacks tell the backend which pairs of workers it must connect.
         engine.member.collective_backend.is_all_to_all = self._is_all_to_all
-        engine.member.collective_backend.partners_in = lambda group: engine.shards.remote_partners(group.members)
+        engine.member.collective_backend.partners_in = lambda group: engine.shards.remote_snapshot_peers(group.members)
 
     def _axes_with_direct_sends(self) -> list[str]:
-        """Return `axes_with_direct_sends` for the present members, cached until they change."""
+        """Return `axes_with_direct_sends` for the current workers, cached until they change."""
         engine = self._engine
         members = engine.loop.workers.ids
         if members not in self._with_direct_sends:
             nodes = engine.shards.snapshots.nodes()
-            self._with_direct_sends = {members: axes_with_direct_sends(engine.grid, nodes, engine.kept.rank)}
+            self._with_direct_sends = {members: axes_with_direct_sends(engine.grid, nodes, engine.registered.rank)}
         return self._with_direct_sends[members]
 
     def _is_all_to_all(self, group: Group) -> bool:
         """Return whether each worker of a group sends to every other one.
 
         That holds within a model-parallel group, and where gradients are sent straight to the owners of their shards,
-        who convert them to fixed point; see `sums`.
+        who convert them to fixed point; see `sharded_sums`.
         """
         engine = self._engine
-        if not engine.kept.units:  # it has given way to another engine, as the script only imports `fully_shard`
+        if not engine.registered.units:  # another engine has taken over, as the script only imports `fully_shard`
             return False
         grid = engine.grid
-        wanted = *grid.inner_axes, *(self._axes_with_direct_sends() if engine.member.is_exact else ())
+        all_to_all_axes = *grid.inner_axes, *(self._axes_with_direct_sends() if engine.member.is_exact else ())
         return any(
             grid.stride(axes)[0] > 1 and group.members == engine.collectives.group_along(axes).members
-            for axes in wanted
+            for axes in all_to_all_axes
         )
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
-        """Return new gradient sums for the unsharded `parameters`, which come first, and the sharded ones.
+        """Return new gradient accumulators for `parameters`: first the replicated ones, then the sharded ones.
 
         `exponents`: those of the parameters' fixed-point scales.
         """
-        parts = {id(part.sharded_param): part for _, unit in self._engine.kept.units for part in unit.fsdp_params}
-        size = sum(not is_sharded(parameter) for parameter in parameters)
+        fsdp_params = {
+            id(fsdp_param.sharded_param): fsdp_param
+            for _, unit in self._engine.registered.units
+            for fsdp_param in unit.fsdp_params
+        }
+        num_unsharded = sum(not is_sharded(parameter) for parameter in parameters)
         self.close()
         self._num_elements = sum(parameter.numel() for parameter in parameters)
-        sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
+        sharded_fsdp_params = [fsdp_params[id(parameter)] for parameter in parameters[num_unsharded:]]
         engine = self._engine
         self.sharded_sums = ShardedSums(
             self.numerics,
-            sharded_parts,
-            exponents[size:],
-            engine.collectives.carry,
+            sharded_fsdp_params,
+            exponents[num_unsharded:],
+            engine.collectives.run_collective,
             lambda: engine.grid,
             engine.batch_weight,
             lambda: engine.loop.rechecks.wants_audit,
             self._axes_with_direct_sends,
         )
-        return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
+        return cast(
+            Sums,
+            CombinedSums(super()._make_sums(parameters[:num_unsharded], exponents[:num_unsharded]), self.sharded_sums),
+        )
 
     def open(self) -> Sums:
         """Return the gradient sums, after telling the sharded ones whether to retain each batch's gradients."""
@@ -98,9 +107,9 @@ class ShardedGradients(Gradients):
 
     @property
     def are_retained(self) -> bool:
-        """Whether the sums keep the batches' gradients, so that they can add them again with other scales.
+        """Whether each batch's gradients are kept, so that they can be summed again with other fixed-point scales.
 
-        They do only while a framework's script has all ranks, and within a limit, as these gradients are unsharded.
+        They are kept only while a framework's script has all its ranks, and within a size limit, as they are unsharded.
         """
         loop = self._engine.loop
         if not loop.ranks.sharded.are_complete:
@@ -116,7 +125,7 @@ class ShardedGradients(Gradients):
         engine = self._engine
         if not self.are_retained:
             return False
-        cast(MixedSums, self._sums).sum_again(len(engine.loop.assignment.all_batches))
+        cast(CombinedSums, self._sums).sum_again(len(engine.loop.assignment.all_batches))
         if engine.has_lost_member:
             raise PeerLost(engine.member.newest_epoch())
         return True
@@ -135,15 +144,15 @@ class ShardedGradients(Gradients):
         `is_checked`: no further check is needed; it must be the same on all workers.
         """
         self.is_determinism_checked = is_checked
-        self._compared = []
+        self._determinism_digests = []
         self._first_digests = None
         self._second_digests = None
 
     def remember_first_computation(self) -> None:
-        """Digest the sums of the determinism check's first computation of a batch, and clear them for the second."""
+        """Checksum the gradients of a batch that the determinism check runs twice; clear them for the second run."""
         super().remember_first_computation()
         assert self.sharded_sums is not None
-        self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
+        self._determinism_digests = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
     def compare_computations(self, *, defers: bool = False) -> None:
@@ -152,21 +161,24 @@ class ShardedGradients(Gradients):
         If it `defers`, or on a device, a later `refuse_if_nondeterministic` compares them.
         """
         assert self.sharded_sums is not None
-        if len(self._compared) == 1:
-            self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
+        if len(self._determinism_digests) == 1:
+            self._determinism_digests.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
         super().compare_computations(defers=defers)
 
     def pending_reads(self) -> list[PendingRead]:
-        return [*super().pending_reads(), *(read for digests in self._compared for read in digests.pending_reads())]
+        return [
+            *super().pending_reads(),
+            *(read for digests in self._determinism_digests for read in digests.pending_reads()),
+        ]
 
     @property
     def has_failed_determinism_check(self) -> bool:
-        results = [digests.results() for digests in self._compared]
+        results = [digests.results() for digests in self._determinism_digests]
         return super().has_failed_determinism_check or (len(results) == 2 and results[0] != results[1])
 
     def forget_determinism_check(self) -> None:
         super().forget_determinism_check()
-        self._compared = []
+        self._determinism_digests = []
 
     @property
     def _changes(self) -> str:
@@ -176,11 +188,11 @@ class ShardedGradients(Gradients):
     def refuse_if_nondeterministic(self) -> None:
         """Raise NotElastic if the determinism check's two computations of a batch gave a parameter other gradients."""
         super().refuse_if_nondeterministic()
-        if len(self._compared) < 2:
+        if len(self._determinism_digests) < 2:
             return
         assert self.sharded_sums is not None
-        first, second = (digests.results() for digests in self._compared)
-        self._compared = []
+        first, second = (digests.results() for digests in self._determinism_digests)
+        self._determinism_digests = []
         for number, parameter in enumerate(self.sharded_sums.parameters):
             if first.get(number) != second.get(number):
                 raise self._refuse(parameter)

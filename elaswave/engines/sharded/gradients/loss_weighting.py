@@ -1,4 +1,4 @@
-"""Weighs batches under context or expert parallelism, which mixes the gradients of a model-parallel group.
+"""Weighs losses under context or expert parallelism, which mixes the gradients of a model-parallel group.
 
 A worker's gradients come from the losses of its whole group, and can't be weighed apart afterwards. So each backward
 pass begins with its loss's share of the group's mean weight, and the sums get that mean. With equal weights, the pass
@@ -22,9 +22,9 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.core.collective_backend import gather_json
-from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.component import EngineComponent
 from elaswave.engines.sharded.fsdp.default_group import in_backward
-from elaswave.engines.sharded.fsdp.in_place import end_passes
+from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward
 from elaswave.engines.sharded.gradients.sharded_sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.kept import is_sharded
@@ -42,22 +42,22 @@ WEIGHTED_BACKWARD = Patch(
     tested="torch for fully_shard",
     switch="Only with a mesh dimension named `cp`, `sp` or `ep`; run the script unedited instead.",
 )
-UNCHECKED = (
+UNCHECKED_WEIGHTS = (
     "the batches of a model-parallel group have different weights, and without bitwise reproducible kernels it can't "
     "be checked that all losses get them. One that injects its own gradient, as Megatron's auxiliary losses do, is "
     "weighted wrongly: add it to the loss that backward() begins with"
 )
 
 
-class Weights(NamedTuple):
-    """The present batch's weight as the script has given it, the group's mean weight, and the factor for its losses."""
+class BatchWeights(NamedTuple):
+    """The current batch's weight as the script has given it, the group's mean weight, and the factor for its losses."""
 
     given: float
     mean: float
     factor: float
 
 
-class MixedGradients(EnginePart):
+class LossWeighting(EngineComponent):
     """Wraps `torch.autograd.backward`, so that each loss is scaled by its share of the group's mean weight.
 
     The engine's hooks, such as `after_batch`, call the methods of the same name.
@@ -67,9 +67,10 @@ class MixedGradients(EnginePart):
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
+        """Begin with torch's own `backward`; `before_loop` wraps it if the job needs that."""
         super().__init__(engine)
         self._torch_backward: Callable[..., None] | None = None
-        self._weights: Weights | None = None
+        self._weights: BatchWeights | None = None
         self.tell_factor: Callable[[float], None] = lambda _: None
 
     def before_loop(self) -> None:
@@ -80,10 +81,10 @@ class MixedGradients(EnginePart):
         engine = self._engine
         if not engine.script_grid.exchanges_tokens:
             return
-        for parameter in engine.kept.parameters():
+        for parameter in engine.registered.parameters():
             if parameter.requires_grad and not is_sharded(parameter):
                 reason = "is trained, but not sharded, which context and expert parallelism need"
-                name = engine.kept.names_by_id().get(id(parameter), "a parameter")
+                name = engine.registered.names_by_id().get(id(parameter), "a parameter")
                 raise NotElastic("fully_shard", name, reason, "wrap the root last")
         if self._torch_backward is None:
             WEIGHTED_BACKWARD.check()
@@ -103,7 +104,7 @@ class MixedGradients(EnginePart):
 
         Raises NotElastic if the backward pass has bypassed `torch.autograd.backward`.
         """
-        if self._weights is None and self._engine.is_live:
+        if self._weights is None and self._engine.can_communicate:
             reason = "has begun by another function, which can't weigh it"
             raise NotElastic("context or expert parallelism", "a backward pass", reason, "call loss.backward()")
         return self._weights.mean if self._weights else 1.0
@@ -118,12 +119,15 @@ class MixedGradients(EnginePart):
     def _backward(
         self, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *arguments: Any, **options: Any
     ) -> None:
-        """Run torch's `backward` with the batch's losses times their factor; after a failure, drop its errors."""
+        """Run torch's `backward` on the losses, scaled by the batch's weight relative to its model-parallel group.
+
+        An error in backward is swallowed if a worker has failed, as invalid values may have caused it.
+        """
         engine = self._engine
         if self._loop.status.open_batch is None or self._loop.replay.is_on or in_backward():
             backward(tensors, grad_tensors, *arguments, **options)
             return
-        factor = self._factor(may_double=grad_tensors is None) if engine.grid.mixes_gradients else 1.0
+        factor = self._loss_factor(may_double=grad_tensors is None) if engine.grid.mixes_gradients else 1.0
         self.tell_factor(factor)
         if factor != 1.0:
             if grad_tensors is not None and factor:
@@ -137,19 +141,20 @@ class MixedGradients(EnginePart):
         try:
             backward(tensors, grad_tensors, *arguments, **options)
         except Exception:
-            # A worker's failure may have caused the error. This finds such a failure, and `is_live` becomes false.
+            # A worker's failure may have caused the error. This finds such a failure, and `can_communicate` becomes
+            # false.
             engine.collectives.communicate(lambda: engine.member.collective_backend.confirm(self._loop.workers.group))
-            if engine.is_live:
+            if engine.can_communicate:
                 raise
-            end_passes(engine.kept.units)
+            reset_forward_backward(engine.registered.units)
 
     @property
     def _are_batches_reproducible(self) -> bool:
         """Whether batches are bitwise reproducible, which the check for losses that inject gradients needs."""
         return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
 
-    def _factor(self, *, may_double: bool) -> float:
-        """Return the factor for the present batch's losses: its weight, relative to the mean of its group.
+    def _loss_factor(self, *, may_double: bool) -> float:
+        """Return the factor for the current batch's losses: its weight, relative to the mean of its group.
 
         In the first backward pass of a batch, this takes one exchange between the hosts of the group. `may_double`: the
         determinism check may double the factor and halve the sums' weight, to find losses that inject their own
@@ -166,6 +171,8 @@ class MixedGradients(EnginePart):
                 mean = statistics.mean(weight for weight in group_weights if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
                 if len({*group_weights}) > 1 and not self._are_batches_reproducible:
-                    self._loop.hints.tell("injected", UNCHECKED)
-                self._weights = Weights(step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0)
+                    self._loop.hints.tell("injected", UNCHECKED_WEIGHTS)
+                self._weights = BatchWeights(
+                    step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0
+                )
         return self._weights.factor if self._weights else 1.0

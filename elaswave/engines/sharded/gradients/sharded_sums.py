@@ -25,7 +25,7 @@ from elaswave.base.device_copies import PendingRead, Read, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded.fsdp.dtensors import contiguous_strides, dtensor_like, gradient_of, local_shard_of
-from elaswave.engines.sharded.fsdp.units import Unit, trained_parts
+from elaswave.engines.sharded.fsdp.units import Unit, trained_params
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.guards import BatchGradients
 from elaswave.errors import ConfigError
@@ -40,16 +40,16 @@ from elaswave.state.numerics.flat_sums import (
     divisor_on,
     dtype_of_sums,
 )
-from elaswave.state.numerics.scales import Scaled
+from elaswave.state.numerics.scales import FixedPointScales
 
-CONVERSIONS = 8  # of sums to gradients, each of which frees its sums
+NUM_CONVERSION_GROUPS = 8  # of sums to gradients, each of which frees its sums
 WEIGHED_TOO_LATE = "must come before backward(), which reduces the gradients of a sharded model at once"
 
 
-class Columns(NamedTuple):
-    """The range of a parameter's gradient in each worker's row of a unit's buffer."""
+class ParamSlice(NamedTuple):
+    """The range of one parameter's gradient in each rank's row of a unit's flat gradient buffer."""
 
-    number: int  # of the parameter in the sums
+    index: int  # of the parameter in the sums
     start: int
     stop: int
 
@@ -61,20 +61,20 @@ class UnitSums(NamedTuple):
     has_totals: bool = False  # the sums of the step's earlier batches are in it
 
 
-class Addend(NamedTuple):
-    """A unit's gradients of one backward pass, (shards, elements); without a `weight`, another worker counts them."""
+class UnitGradients(NamedTuple):
+    """A unit's gradients of one backward pass, (shards, elements). Without a `weight`, another worker adds them."""
 
-    rows: torch.Tensor
-    columns: Sequence[Columns]
+    flat_gradients: torch.Tensor
+    param_slices: Sequence[ParamSlice]
     weight: float | None
 
 
-def _allocate_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
-    """Allocate a tensor for sums in the shape of `gradients`.
+def _allocate_sums(gradients: torch.Tensor, param_slices: Sequence[ParamSlice], dtype: torch.dtype) -> torch.Tensor:
+    """Allocate a tensor for gradient sums, with the shape of `gradients` and this `dtype`.
 
-    It is zeroed if the columns leave gaps, which are never written and must not be arbitrary.
+    It is zeroed if the parameters' slices leave gaps, which are never written and must not be arbitrary.
     """
-    has_gaps = sum(stop - start for _, start, stop in columns) < gradients.shape[-1]
+    has_gaps = sum(stop - start for _, start, stop in param_slices) < gradients.shape[-1]
     return (torch.zeros_like if has_gaps else torch.empty_like)(gradients, dtype=dtype)
 
 
@@ -90,27 +90,31 @@ def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[
     `nodes`: the node of each rank.
     """
 
-    def suits(axes: str) -> bool:
+    def prefers_direct_sends(axes: str) -> bool:
         """Return whether the group is on one node, or model parallelism has left each node one of its workers."""
         size, distance = grid.stride(axes)
         num_nodes = len({nodes[peer] for peer in grid.ranks_along(axes, rank)})
         return num_nodes == 1 or (num_nodes == size and distance > 1)
 
-    return [*filter(suits, grid.all_shard_axes)]
+    return [*filter(prefers_direct_sends, grid.all_shard_axes)]
 
 
-def _exchange_rows(
-    workers: CollectiveGroup, rows: torch.Tensor, weight: float | None
+def _all_to_all_gradients(
+    workers: CollectiveGroup, flat_gradients: torch.Tensor, weight: float | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Send each worker the gradients of its shard; return by rank those received, and the weights of their batches.
 
     Without a `weight` the batch doesn't count. Zeros are sent then, as no weight would make a NaN harmless.
     """
-    if rows.dtype is torch.float64:
-        rows = rows.float()
-    received = rows.new_empty(rows.shape)
-    weights = rows.new_full((workers.size,), 1.0 if weight is None else weight, dtype=torch.float32)
-    outgoing = untracked(rows.new_zeros(rows.shape[1]).expand_as(rows) if weight is None else rows).unbind()
+    if flat_gradients.dtype is torch.float64:
+        flat_gradients = flat_gradients.float()
+    received = flat_gradients.new_empty(flat_gradients.shape)
+    weights = flat_gradients.new_full((workers.size,), 1.0 if weight is None else weight, dtype=torch.float32)
+    outgoing = untracked(
+        flat_gradients.new_zeros(flat_gradients.shape[1]).expand_as(flat_gradients)
+        if weight is None
+        else flat_gradients
+    ).unbind()
     incoming = untracked(received).unbind()
     by_rank = weights.split(1)
     incoming[workers.rank].copy_(outgoing[workers.rank])
@@ -122,21 +126,21 @@ def _exchange_rows(
     return received, weights
 
 
-class ShardedSums(Scaled):
+class ShardedSums(FixedPointScales):
     """This worker's shard of the gradient sums, with the same methods as `Sums`.
 
     On a device, all of a batch is queued in FSDP2's stream for reductions, and the host waits for nothing.
 
     Args:
-        parts: torch's `FSDPParam`s.
-        carry: runs an operation of all workers, given the tensors' device and the axes of its groups.
+        fsdp_params: torch's `FSDPParam`s.
+        run_collective: runs an operation of all workers, given the tensors' device and the axes of its groups.
         grid: returns how the workers share the model now.
-        weight: returns the weight of the present batch; None if another worker counts it.
-        is_audited: returns whether the sums of the present pass are checked.
-        with_direct_sends: returns `axes_with_direct_sends` for the present members.
+        weight: returns the weight of the current batch; None if another worker counts it.
+        is_audited: returns whether the sums of the current pass are checked.
+        with_direct_sends: returns `axes_with_direct_sends` for the current workers.
 
     Attributes:
-        retains: the addends are kept until the step's gradients are set, for `sum_again`.
+        retains: the gradients are kept until the step's gradients are set, for `sum_again`.
     """
 
     retains = False
@@ -144,32 +148,36 @@ class ShardedSums(Scaled):
     def __init__(
         self,
         numerics: Numerics,
-        parts: Sequence[Any],
+        fsdp_params: Sequence[Any],
         exponents: Sequence[int],
-        carry: Callable[[torch.device, Callable[[CollectiveGroup], None], str], object],
+        run_collective: Callable[[torch.device, Callable[[CollectiveGroup], None], str], object],
         grid: Callable[[], Grid],
         weight: Callable[[], float | None],
         is_audited: Callable[[], bool],
         with_direct_sends: Callable[[], Sequence[str]],
     ) -> None:
-        self._parts = list(parts)
+        """Create empty gradient accumulators for these FSDP2 parameters, and hook their gradients in backward."""
+        self._fsdp_params = list(fsdp_params)
         self.exponents = list(exponents)
-        self._carry = carry
+        self._run_collective = run_collective
         self._grid = grid
         self._weight = weight
         self._is_audited = is_audited
         self._with_direct_sends = with_direct_sends
-        self.parameters: list[nn.Parameter] = [part.sharded_param for part in parts]
+        self.parameters: list[nn.Parameter] = [fsdp_param.sharded_param for fsdp_param in fsdp_params]
         self._index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self._numerics = numerics
         self._is_exact = numerics is not Numerics.FAST
         self._is_compact = numerics is Numerics.COMPACT
         self._magnitudes = MagnitudeReader(self._note_magnitude)
-        for part in parts:  # otherwise a parameter that was frozen is unfrozen only when it is gathered next
-            part._unsharded_param.requires_grad_(True)
+        # otherwise a parameter that was frozen is unfrozen only when it is gathered next
+        for fsdp_param in fsdp_params:
+            fsdp_param._unsharded_param.requires_grad_(True)
         self._hooks = [
-            part._unsharded_param.register_post_accumulate_grad_hook(lambda _, index=index: self._touch(index))
-            for index, part in enumerate(parts)
+            fsdp_param._unsharded_param.register_post_accumulate_grad_hook(
+                lambda _, index=index: self._mark_has_gradient(index)
+            )
+            for index, fsdp_param in enumerate(fsdp_params)
         ]
         self.batch_gradients = BatchGradients()
         self._hooks += [
@@ -181,35 +189,36 @@ class ShardedSums(Scaled):
         for hook in self._hooks:
             hook.remove()
 
-    def _touch(self, index: int) -> None:
+    def _mark_has_gradient(self, index: int) -> None:
         """Note that a parameter has got a gradient, unless another worker counts this batch; a hook of backward."""
         self.touched[index] |= self._weight() is not None
 
     def begin(self, batches: int = 1) -> None:
         """Discard all sums and gradients, to begin a step with so many `batches` on all workers together."""
-        self.touched = [False] * len(self._parts)
+        self.touched = [False] * len(self._fsdp_params)
         self._set_limits(batches)
         self._used_weights = list[float]()
-        self._retained = list[Addend]()
+        self._retained = list[UnitGradients]()
         self._clear_totals()
         self.batch_gradients.forget()
         for parameter in self.parameters:
             parameter.grad = None
 
     def _clear_totals(self) -> None:
-        self.largest = [0.0] * len(self._parts)
-        self._totals = dict[int, torch.Tensor]()  # by number of the parameter
+        """Discard the accumulated gradients, their largest magnitudes, and their checksums."""
+        self.largest = [0.0] * len(self._fsdp_params)
+        self._totals = dict[int, torch.Tensor]()  # by index of the parameter
         self._audits = dict[str, SumAudit]()  # by the axis along which the workers have summed
         self._magnitudes.clear()
 
     def sum_again(self) -> None:
-        """Sum the retained gradients again with the present scales.
+        """Sum the retained gradients again with the current scales.
 
         The bits are the same as if the batches were computed again.
         """
         self._clear_totals()
-        for addend in self._retained:
-            self._add(addend)
+        for unit_gradients in self._retained:
+            self._add(unit_gradients)
 
     def _set_limits(self, num_batches: int) -> None:
         """Leave room in the fixed-point sums for all gradients that so many batches add to one parameter."""
@@ -224,22 +233,24 @@ class ShardedSums(Scaled):
     def pending_reads(self) -> list[PendingRead]:
         return self._magnitudes.pending_reads()
 
-    def expect(self, unit: Unit, *, counts: bool) -> bool:
+    def expect(self, unit: Unit, *, is_step_valid: bool) -> bool:
         """Note that FSDP2 is about to set `.grad` for a unit, and return whether all of these will be unreadable.
 
-        They are guarded only if the step `counts`, that is, no failure has made it invalid; see `BatchGradients`.
+        They are guarded only in a step that no failure has invalidated; see `BatchGradients`.
         """
-        parameters = [part.sharded_param for part in unit.fsdp_params]
+        parameters = [fsdp_param.sharded_param for fsdp_param in unit.fsdp_params]
         summed = [parameter for parameter in parameters if id(parameter) in self._index]
-        self.batch_gradients.expect(summed, counts=counts)
-        return counts and all(id(parameter) in self._index for parameter in parameters if parameter.requires_grad)
+        self.batch_gradients.expect(summed, is_step_valid=is_step_valid)
+        return is_step_valid and all(
+            id(parameter) in self._index for parameter in parameters if parameter.requires_grad
+        )
 
     def drop_totals(self) -> None:
         """Free the sums and the retained gradients: after a failure they are invalid, and their memory is needed."""
         self._totals = {}
         self._retained = []
 
-    def give_zeros(self) -> None:
+    def set_zero_gradients(self) -> None:
         """Set all gradients to zero for the rest of a step that will be offered again.
 
         The script takes its gradients for granted.
@@ -251,135 +262,158 @@ class ShardedSums(Scaled):
 
     # -- the gradients of a unit -------------------------------------------------------------------------------
 
-    def add(self, unit: Unit, rows: torch.Tensor) -> None:
-        """Add a unit's gradients of one backward pass to the sums. `rows`: (shards, elements), a row for each shard."""
-        addend = Addend(rows, self._columns_of(unit, rows.shape[1]), self._weight())
-        if addend.weight is not None:
-            self._used_weights.append(addend.weight)
+    def add(self, unit: Unit, flat_gradients: torch.Tensor) -> None:
+        """Reduce-scatter an FSDP2 unit's gradients of one backward pass, and add this rank's shard to the step's sums.
+
+        `flat_gradients`: (shards, elements), a row for each rank.
+        """
+        unit_gradients = UnitGradients(
+            flat_gradients, self._param_slices_of(unit, flat_gradients.shape[1]), self._weight()
+        )
+        if unit_gradients.weight is not None:
+            self._used_weights.append(unit_gradients.weight)
         if self.retains:  # FSDP2 makes the gradients of a single shard from the same memory
-            self._retained.append(addend._replace(rows=rows.clone()) if len(rows) == 1 else addend)
-        self._add(addend)
+            self._retained.append(
+                unit_gradients._replace(flat_gradients=flat_gradients.clone())
+                if len(flat_gradients) == 1
+                else unit_gradients
+            )
+        self._add(unit_gradients)
 
     @torch.no_grad()
-    def _add(self, addend: Addend) -> None:
+    def _add(self, unit_gradients: UnitGradients) -> None:
         """Sum one unit's gradients over the shards and then the replicas, and add the result to the step's totals.
 
         Nothing is added if a worker fails meanwhile.
         """
-        rows, columns, weight = addend
-        receiver_rounds = self._does_receiver_round(rows)
+        flat_gradients, param_slices, weight = unit_gradients
+        receiver_rounds = self._does_receiver_round(flat_gradients)
         if weight is not None and not receiver_rounds:
-            rows = self._weighted(rows, weight)
+            flat_gradients = self._weighted(flat_gradients, weight)
         results = list[UnitSums]()
 
         def reduce(shards: CollectiveGroup) -> None:
             if receiver_rounds:
-                results[:] = [self._summed_on_receipt(shards, rows, columns, weight)]
+                results[:] = [self._exchange_then_round(shards, flat_gradients, param_slices, weight)]
             else:
-                results[:] = [self._summed(shards, rows, columns, counts=weight is not None)]
+                results[:] = [
+                    self._round_then_reduce(shards, flat_gradients, param_slices, is_counted=weight is not None)
+                ]
 
         def reduce_replicas(replicas: CollectiveGroup) -> None:
-            results[1:] = [UnitSums(self._summed_over_replicas(replicas, results[0].values))]
+            results[1:] = [UnitSums(self._all_reduce_over_replicas(replicas, results[0].values))]
 
-        if not self._carry(rows.device, reduce, self._grid().shard_axes(len(rows))):
+        if not self._run_collective(flat_gradients.device, reduce, self._grid().shard_axes(len(flat_gradients))):
             return
-        if self._grid().replicas > 1 and not self._carry(rows.device, reduce_replicas, "replicas"):
+        if self._grid().replicas > 1 and not self._run_collective(flat_gradients.device, reduce_replicas, "replicas"):
             return
         own_sums, has_totals = results[-1]
-        sums = {number: own_sums[start:stop] for number, start, stop in columns}
+        sums = {index: own_sums[start:stop] for index, start, stop in param_slices}
         if has_totals:
             self._totals |= sums
         else:
             self._add_to_totals(sums)
 
-    def _columns_of(self, unit: Unit, row_length: int) -> list[Columns]:
+    def _param_slices_of(self, unit: Unit, row_length: int) -> list[ParamSlice]:
         """Return where each summed parameter lies in a row of a unit's buffer.
 
         A unit may have other parameters, which no optimizer trains.
         """
-        trained = trained_parts(unit)
-        bounds = [*accumulate((part.padded_sharded_param_size.numel() for part in trained), initial=0)]
+        trained = trained_params(unit)
+        bounds = [*accumulate((fsdp_param.padded_sharded_param_size.numel() for fsdp_param in trained), initial=0)]
         if bounds[-1] != row_length:
             raise RuntimeError(f"a unit's buffer has {row_length} elements per worker, its parameters {bounds[-1]}")
         return [
-            Columns(self._index[id(part.sharded_param)], start, stop)
-            for part, start, stop in zip(trained, bounds, bounds[1:], strict=False)
-            if id(part.sharded_param) in self._index
+            ParamSlice(self._index[id(fsdp_param.sharded_param)], start, stop)
+            for fsdp_param, start, stop in zip(trained, bounds, bounds[1:], strict=False)
+            if id(fsdp_param.sharded_param) in self._index
         ]
 
-    def _does_receiver_round(self, rows: torch.Tensor) -> bool:
+    def _does_receiver_round(self, flat_gradients: torch.Tensor) -> bool:
         """Return whether these gradients are sent as floats, and converted to fixed point by their receiver.
 
         All workers get the same answer. While the sums are checked for errors (audited), the senders convert, as the
         check compares their integers with the sums.
         """
-        if not self._is_exact or rows.is_cpu or len(rows) == 1:
+        if not self._is_exact or flat_gradients.is_cpu or len(flat_gradients) == 1:
             return False
-        return self._grid().shard_axes(len(rows)) in self._with_direct_sends() and not self._is_audited()
+        return self._grid().shard_axes(len(flat_gradients)) in self._with_direct_sends() and not self._is_audited()
 
-    def _weighted(self, rows: torch.Tensor, weight: float) -> torch.Tensor:
+    def _weighted(self, flat_gradients: torch.Tensor, weight: float) -> torch.Tensor:
         """Return the gradients times the batch's weight, in float32.
 
         With a weight of 1, a device rounds narrower gradients as they are, which saves a pass over them.
         """
-        if rows.is_cpu or not self._is_exact or rows.dtype is torch.float64:
-            rows = rows.float()
+        if flat_gradients.is_cpu or not self._is_exact or flat_gradients.dtype is torch.float64:
+            flat_gradients = flat_gradients.float()
         if weight == 1.0:
-            return rows
-        return rows * rows.new_full((1,), weight, dtype=torch.float32)  # unlike a scalar, this promotes to float32
+            return flat_gradients
+        # unlike a scalar, this promotes to float32
+        return flat_gradients * flat_gradients.new_full((1,), weight, dtype=torch.float32)
 
     def _add_to_totals(self, sums: dict[int, torch.Tensor]) -> None:
-        """Add sums, keyed by number of the parameter, to the step's totals; a parameter's first becomes its total."""
-        if begun := [number for number in sums if number in self._totals]:
-            torch._foreach_add_([self._totals[number] for number in begun], [sums[number] for number in begun])
+        """Add sums, keyed by index of the parameter, to the step's totals; a parameter's first becomes its total."""
+        if existing := [index for index in sums if index in self._totals]:
+            torch._foreach_add_([self._totals[index] for index in existing], [sums[index] for index in existing])
         self._totals = sums | self._totals
 
-    def _summed(
-        self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
+    def _round_then_reduce(
+        self,
+        workers: CollectiveGroup,
+        flat_gradients: torch.Tensor,
+        param_slices: Sequence[ParamSlice],
+        *,
+        is_counted: bool,
     ) -> UnitSums:
-        """Round the gradients, sum them over the shards of one replica, and return this worker's row of the sum.
+        """Convert gradients to fixed point, reduce-scatter them within one replica, and return this rank's shard.
 
-        `rows` has one for each shard; `columns` locate the parameters in a row. Unless its batch `counts`, this worker
-        adds zeros.
+        `flat_gradients` has a row for each rank, and `param_slices` locate the parameters in a row. Unless its batch
+        `is_counted`, this worker contributes zeros.
         """
         is_audited = self._is_audited()
-        if rows.is_cpu and workers.size > 1 and not is_audited:
-            own_sums = self._summed_from_memory(workers, rows if counts else None, rows.shape[1], columns)
+        if flat_gradients.is_cpu and workers.size > 1 and not is_audited:
+            own_sums = self._reduce_from_peer_memory(
+                workers, flat_gradients if is_counted else None, flat_gradients.shape[1], param_slices
+            )
             if own_sums is not None:
                 return UnitSums(own_sums)
-        dtype = torch.int64 if is_audited else dtype_of_sums(self._numerics, rows.device)
+        dtype = torch.int64 if is_audited else dtype_of_sums(self._numerics, flat_gradients.device)
         # The kernel that rounds can add the totals on its way, which saves two of three passes over them.
-        has_totals = counts and self._is_exact and self._grid().replicas == 1
-        if counts:
-            addends = self._rounded(rows, columns, dtype, workers.rank if has_totals else None)
+        has_totals = is_counted and self._is_exact and self._grid().replicas == 1
+        if is_counted:
+            addends = self._to_fixed_point(flat_gradients, param_slices, dtype, workers.rank if has_totals else None)
         else:
-            addends = rows.new_zeros(rows.shape, dtype=dtype)
+            addends = flat_gradients.new_zeros(flat_gradients.shape, dtype=dtype)
         if workers.size == 1:
-            return UnitSums(addends[0].clone() if addends is rows else addends[0], has_totals)
+            return UnitSums(addends[0].clone() if addends is flat_gradients else addends[0], has_totals)
         return UnitSums(self._reduce_scatter(workers, addends, self._grid().shard_axes(workers.size)), has_totals)
 
-    def _summed_on_receipt(
-        self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], weight: float | None
+    def _exchange_then_round(
+        self,
+        workers: CollectiveGroup,
+        flat_gradients: torch.Tensor,
+        param_slices: Sequence[ParamSlice],
+        weight: float | None,
     ) -> UnitSums:
-        """Exchange unweighted gradients, then weigh, round and sum those for this worker's shard.
+        """Reduce-scatter by an all-to-all of float gradients; the receiver weighs them and sums them in fixed point.
 
-        Unlike in `_summed`, the largest gradients that are noted are those of this worker's shard.
+        Unlike in `_round_then_reduce`, the largest gradients that are recorded are those of this worker's shard.
         """
-        received, weights = _exchange_rows(workers, rows, weight)
+        received, weights = _all_to_all_gradients(workers, flat_gradients, weight)
         has_totals = self._grid().replicas == 1
-        own_sums = _allocate_sums(received[0], columns, dtype_of_sums(self._numerics, rows.device))
-        if numbers := [number for number, _, _ in columns]:
-            stacks = [received[:, start:stop] for _, start, stop in columns]
-            targets = [own_sums[start:stop] for _, start, stop in columns]
-            earlier = [self._totals.get(number) if has_totals else None for number in numbers]
-            exponents = [*map(self._kernel_exponent, numbers)]
-            self._magnitudes.add(numbers, in_torch.add_stacks(stacks, weights, earlier, targets, exponents))
+        own_sums = _allocate_sums(received[0], param_slices, dtype_of_sums(self._numerics, flat_gradients.device))
+        if indices := [index for index, _, _ in param_slices]:
+            stacks = [received[:, start:stop] for _, start, stop in param_slices]
+            targets = [own_sums[start:stop] for _, start, stop in param_slices]
+            previous_totals = [self._totals.get(index) if has_totals else None for index in indices]
+            exponents = [*map(self._kernel_exponent, indices)]
+            self._magnitudes.add(indices, in_torch.add_stacks(stacks, weights, previous_totals, targets, exponents))
         return UnitSums(own_sums, has_totals)
 
-    def _summed_over_replicas(self, replicas: CollectiveGroup, addends: torch.Tensor) -> torch.Tensor:
-        """Return the sum over all replicas.
+    def _all_reduce_over_replicas(self, replicas: CollectiveGroup, addends: torch.Tensor) -> torch.Tensor:
+        """All-reduce gradient sums over the HSDP replicas.
 
-        It is a reduce-scatter and an all-gather, so that an audit can tell who has added wrongly.
+        It is a reduce-scatter and an all-gather, so that checksums can tell which worker has added wrongly.
         """
         padding = -len(addends) % replicas.size
         pieces = (nn.functional.pad(addends, (0, padding)) if padding else addends).view(replicas.size, -1)
@@ -404,71 +438,77 @@ class ShardedSums(Scaled):
         `addends` has a row for each worker along the axis.
         """
         audit = self._audits.setdefault(axis, SumAudit(len(addends)))
-        whole_row = [(0, len(own_sums))]
+        full_range = [(0, len(own_sums))]
         for receiver, row in enumerate(addends):
-            audit.add_part(receiver, whole_row, row)
-        audit.add_total(whole_row, own_sums)
+            audit.add_part(receiver, full_range, row)
+        audit.add_total(full_range, own_sums)
 
-    def _rounded(
-        self, rows: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype, row_of_totals: int | None
+    def _to_fixed_point(
+        self, flat_gradients: torch.Tensor, param_slices: Sequence[ParamSlice], dtype: torch.dtype, own_row: int | None
     ) -> torch.Tensor:
         """Return the gradients as fixed-point numbers, or unchanged for fast sums.
 
-        This worker's totals are added to row `row_of_totals`, if given. Each parameter's largest gradient is noted, to
+        This worker's totals are added to row `own_row`, if given. Each parameter's largest gradient is noted, to
         check the scales after the batches.
         """
         if not self._is_exact:
-            return rows
-        fixed = _allocate_sums(rows, columns, dtype)
-        gradients = [rows[:, start:stop] for _, start, stop in columns]
-        targets = [fixed[:, start:stop] for _, start, stop in columns]
-        numbers = [number for number, _, _ in columns]
-        earlier = [None if row_of_totals is None else self._totals.get(number) for number in numbers]
-        exponents = [*map(self._kernel_exponent, numbers)]
-        self._magnitudes.add(numbers, add_to_row(gradients, earlier, targets, exponents, row_of_totals or 0))
-        return fixed
+            return flat_gradients
+        fixed_point = _allocate_sums(flat_gradients, param_slices, dtype)
+        gradients = [flat_gradients[:, start:stop] for _, start, stop in param_slices]
+        targets = [fixed_point[:, start:stop] for _, start, stop in param_slices]
+        indices = [index for index, _, _ in param_slices]
+        previous_totals = [None if own_row is None else self._totals.get(index) for index in indices]
+        exponents = [*map(self._kernel_exponent, indices)]
+        self._magnitudes.add(indices, add_to_row(gradients, previous_totals, targets, exponents, own_row or 0))
+        return fixed_point
 
-    def _summed_from_memory(
-        self, workers: CollectiveGroup, rows: torch.Tensor | None, size: int, columns: Sequence[Columns]
+    def _reduce_from_peer_memory(
+        self,
+        workers: CollectiveGroup,
+        flat_gradients: torch.Tensor | None,
+        size: int,
+        param_slices: Sequence[ParamSlice],
     ) -> torch.Tensor | None:
-        """Sum the gradients for this worker's shard from the others' memory; return None if they don't allow that.
+        """Reduce-scatter on CPUs by reading the peers' gradients from their memory; return None if that is forbidden.
 
-        `rows`: this worker's gradients, `size` elements for each shard; None if its batch doesn't count.
+        `flat_gradients`: this worker's gradients, `size` elements for each rank; None if its batch doesn't count.
         """
         own_row = workers.rank
-        with workers.exposing([None if rows is None else rows.view(-1)]) as others:
-            if others is None:
+        with workers.exposing([None if flat_gradients is None else flat_gradients.view(-1)]) as peers:
+            if peers is None:
                 return None
             received = scratch(size)
 
             def gradients() -> Iterator[torch.Tensor]:
-                for rank, ((address, width),) in enumerate(others.tables):
-                    if rows is not None and rank == workers.rank:
-                        yield rows[own_row]
+                for rank, ((address, width),) in enumerate(peers.tables):
+                    if flat_gradients is not None and rank == workers.rank:
+                        yield flat_gradients[own_row]
                     elif address:
-                        others.copy(rank, [(address + width * size * own_row, received.data_ptr(), width * size)])
+                        peers.copy(rank, [(address + width * size * own_row, received.data_ptr(), width * size)])
                         yield received
 
-            return self._add_up(gradients(), size, columns)
+            return self._sum_on_host(gradients(), size, param_slices)
 
-    def _add_up(self, gradients: Iterable[torch.Tensor], size: int, columns: Sequence[Columns]) -> torch.Tensor:
+    def _sum_on_host(
+        self, gradients: Iterable[torch.Tensor], size: int, param_slices: Sequence[ParamSlice]
+    ) -> torch.Tensor:
         """Return the sum of the gradients that several workers have computed for this worker's shard, on the host."""
         total = scratch(size, torch.int64 if self._is_exact else torch.float32)
-        is_blank = self._is_exact and sum(stop - start for _, start, stop in columns) == size
-        if not is_blank:  # otherwise the first gradients write all of it, which saves a pass
+        is_uninitialized = self._is_exact and sum(stop - start for _, start, stop in param_slices) == size
+        if not is_uninitialized:  # otherwise the first gradients write all of it, which saves a pass
             total.zero_()
-        numbers = [number for number, _, _ in columns]
-        exponents = [*map(self._kernel_exponent, numbers)]
-        targets = [total[start:stop] for _, start, stop in columns]
+        indices = [index for index, _, _ in param_slices]
+        exponents = [*map(self._kernel_exponent, indices)]
+        targets = [total[start:stop] for _, start, stop in param_slices]
         for gradient in gradients:
             if self._is_exact:
-                pieces = [gradient[start:stop] for _, start, stop in columns]
-                earlier = [None] * len(targets) if is_blank else targets
-                self._magnitudes.add(numbers, add_exactly(pieces, earlier, targets, exponents))
-                is_blank = False
+                pieces = [gradient[start:stop] for _, start, stop in param_slices]
+                previous_totals = [None] * len(targets) if is_uninitialized else targets
+                self._magnitudes.add(indices, add_exactly(pieces, previous_totals, targets, exponents))
+                is_uninitialized = False
             else:
                 total += gradient
-        return total.zero_() if is_blank else total
+        return total.zero_() if is_uninitialized else total
 
     # -- when all batches are computed -------------------------------------------------------------------------
 
@@ -477,49 +517,49 @@ class ShardedSums(Scaled):
         self._divisor = weight
 
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
-        """Do as `reduce`, and return the digests that tell whether a worker has added wrongly; None if unchecked.
+        """Record the divisor as `reduce` does, and return checksums that reveal a worker that has added wrongly.
 
-        They cover all reductions of the batches: what this worker has sent to each of the `workers`, and the sums that
-        it has made.
+        They cover all reduce-scatters of the step: what this worker has sent to each of the `workers`, and the sums
+        that it has computed. Return None if the step isn't checked.
         """
         self.reduce(workers, weight)
         if not self._audits:
             return None
-        parts = [0] * workers.size
-        totals = list[int]()
+        sent_digests = [0] * workers.size
+        result_digests = list[int]()
         for axis, audit in self._audits.items():
-            own_parts, total = audit.digests()
-            totals.append(total)
-            for receiver, part in zip(self._grid().ranks_along(axis, workers.rank), own_parts, strict=True):
-                parts[receiver] = combine([parts[receiver], part])
-        return SumDigests(parts, combine(totals))
+            axis_digests, total = audit.digests()
+            result_digests.append(total)
+            for receiver, digest in zip(self._grid().ranks_along(axis, workers.rank), axis_digests, strict=True):
+                sent_digests[receiver] = combine([sent_digests[receiver], digest])
+        return SumDigests(sent_digests, combine(result_digests))
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        """Set the mean over the step as the gradient of this worker's local shards, and free the sums.
+        """Set each parameter's `.grad` to its local shard of the step's mean gradient, and free the sums.
 
         By parameter, over all workers: `touched` tells if it had a gradient, and an infinite `largest` one makes its
         mean NaN.
         """
-        totals = {number: total for number, total in self._totals.items() if touched[number]}
+        totals = {index: total for index, total in self._totals.items() if touched[index]}
         self.drop_totals()
         for parameter in self.parameters:
             parameter.grad = None
-        numbers = sorted(totals)
+        indices = sorted(totals)
         # Converting a few at a time frees their sums before the next means are allocated.
-        length = max(1, math.ceil(len(numbers) / CONVERSIONS))
-        for start in range(0, len(numbers), length):
-            converted = numbers[start : start + length]
-            means = self._means_of({number: totals.pop(number) for number in converted})
-            for number, mean in zip(converted, means, strict=True):
-                if largest[number] == math.inf:
+        length = max(1, math.ceil(len(indices) / NUM_CONVERSION_GROUPS))
+        for start in range(0, len(indices), length):
+            converted = indices[start : start + length]
+            means = self._means_of({index: totals.pop(index) for index in converted})
+            for index, mean in zip(converted, means, strict=True):
+                if largest[index] == math.inf:
                     mean.fill_(math.nan)
-                self.parameters[number].grad = gradient_of(self._parts[number], mean)
+                self.parameters[index].grad = gradient_of(self._fsdp_params[index], mean)
 
     def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
         """Convert sums to float32 means in the shapes of the local shards, without the padding after them."""
         sums = [*totals.values()]
         device = sums[0].device
-        shapes = [self._parts[number].sharded_size for number in totals]
+        shapes = [self._fsdp_params[index].sharded_size for index in totals]
         if not self._is_exact:
             means = [*map(_unpadded, sums, shapes)]
         elif device == CPU:
@@ -534,8 +574,8 @@ class ShardedSums(Scaled):
         return means
 
     def start_digests(self, read: Read) -> Digests:
-        """Start to digest the sums so far, keyed by number of the parameter."""
+        """Start to digest the sums so far, keyed by index of the parameter."""
         digests = Digests(read)
-        for number, total in self._totals.items():
-            digests.add(number, None, {"": total})
+        for index, total in self._totals.items():
+            digests.add(index, None, {"": total})
         return digests

@@ -28,15 +28,20 @@ class BlockBuffers:
         self._buffers = {}
 
     def empty(self, num_elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Return an uninitialized flat tensor. If no unused buffer has its size, the unused ones are freed."""
+        """Return an uninitialized flat tensor; a large host tensor reuses an unused buffer of the same size.
+
+        If no unused buffer has that size, the unused ones are freed.
+        """
         num_bytes = num_elements * dtype.itemsize
         if not self._is_open or device != CPU or num_bytes < MMAP_BYTES:
             return scratch(num_elements, dtype, device)
-        unused = (memory for memory, user in self._buffers.items() if user() is None)
-        memory = next((memory for memory in unused if len(memory) == num_bytes), None)
-        if memory is None:
-            self._buffers = {memory: user for memory, user in self._buffers.items() if user() is not None}
-            memory = allocate(num_bytes, torch.uint8)
-        array = memory.numpy()  # lives as long as the result or any view of it, and so tells that the buffer is in use
-        self._buffers[memory] = weakref.ref(array)
+        unused = (buffer for buffer, array_ref in self._buffers.items() if array_ref() is None)
+        buffer = next((buffer for buffer in unused if len(buffer) == num_bytes), None)
+        if buffer is None:
+            self._buffers = {
+                buffer: array_ref for buffer, array_ref in self._buffers.items() if array_ref() is not None
+            }
+            buffer = allocate(num_bytes, torch.uint8)
+        array = buffer.numpy()  # lives as long as the result or any view of it, and so tells that the buffer is in use
+        self._buffers[buffer] = weakref.ref(array)
         return torch.from_numpy(array).view(dtype)

@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from elaswave.config import Numerics
 
 VERSIONS = 2  # of each snapshot: the committed one, and the next
-SPARE_FROM = 8  # with so many shards, buffers have room for those of one worker less, and stay pinned in a recovery
+SPARE_CAPACITY_MIN_SHARDS = (
+    8  # with so many shards, buffers have room for those of one worker less, and stay pinned in a recovery
+)
 BLOCK_WIDTH = 10  # bytes for each element of a block in FSDP2's backward pass: its weights, the next ones, gradients
 PEER_BYTES = 32 * (12 << 20)
 """An estimate from NCCL's source of its buffers for sends to and from one GPU of the node: 32 channels over NVLink."""
@@ -21,7 +23,7 @@ PEER_BYTES = 32 * (12 << 20)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSize:
-    """The sizes of the whole model; with tensor parallelism, of one partner's part.
+    """The sizes of the whole model; with tensor parallelism, of one model-parallel rank's part.
 
     Attributes:
         state_bytes: the size of the trained weights and their optimizers' state.
@@ -49,14 +51,14 @@ def sum_width(numerics: Numerics) -> int:
     return 8 if numerics is Numerics.EXACT else 4
 
 
-def connection_bytes(shards: int, partners: int, per_node: int, numerics: Numerics) -> int:
+def connection_bytes(shards: int, mp_size: int, per_node: int, numerics: Numerics) -> int:
     """Estimate the device memory that NCCL takes for direct sends within a node, which plain FSDP2 doesn't make.
 
-    A worker sends to the `partners` of its model-parallel group. If all shards are on one node and the sums are in
-    fixed point, it also sends its gradients straight to each shard's owner; see `sums`.
+    A worker sends to all workers of its model-parallel group. If all shards are on one node and the sums are in
+    fixed point, it also sends its gradients straight to each shard's owner; see `gradients.sharded_sums`.
     """
-    does_receiver_round = numerics is not Numerics.FAST and shards * partners <= per_node
-    return PEER_BYTES * (min(partners, per_node) - 1 + does_receiver_round * (shards - 1))
+    has_direct_sends = numerics is not Numerics.FAST and shards * mp_size <= per_node
+    return PEER_BYTES * (min(mp_size, per_node) - 1 + has_direct_sends * (shards - 1))
 
 
 def resident_bytes(model: ModelSize, shards: int) -> float:
@@ -89,7 +91,7 @@ def shards_of_buffers(shards: int) -> int:
 
     A large job sizes them for one worker less, so that they need not be pinned anew after a failure.
     """
-    return shards - (shards >= SPARE_FROM)
+    return shards - (shards >= SPARE_CAPACITY_MIN_SHARDS)
 
 
 def host_bytes(model: ModelSize, shards: int, remote_copies: float, *, is_pinned: bool = True) -> float:

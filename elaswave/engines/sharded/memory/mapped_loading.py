@@ -20,7 +20,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
 from torch.utils.weak import WeakIdKeyDictionary
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.fsdp.dtensors import rows_of
+from elaswave.engines.sharded.fsdp.dtensors import shard_rows
 from elaswave.state.mapped_tensors import FileRegion, regions_of
 
 MAPPED_LOADING = Patch(
@@ -42,7 +42,7 @@ MAPPED_LOADING.check()
 source_regions = WeakKeyDictionary[FSDPParam, FileRegion]()
 """The file that each sharded parameter was read from."""
 
-_unread = WeakIdKeyDictionary()  # regions by parameter, between the two calls below
+_pending_regions = WeakIdKeyDictionary()  # regions by parameter, between the two calls below
 _move_states_to_device = _fsdp_init._move_states_to_device
 _init_sharded_param = FSDPParam._init_sharded_param
 
@@ -53,37 +53,41 @@ def read_shards_only() -> None:
     FSDPParam._init_sharded_param = _shard_parameter  # pyrefly: ignore [bad-assignment]
 
 
-def _move_unmapped(parameters: list[nn.Parameter], *others: Any) -> None:
+def _move_unmapped(parameters: list[nn.Parameter], *args: Any) -> None:
     """Move parameters to the device as FSDP2 does, except those mapped from files, whose regions are noted."""
     regions = zip(parameters, regions_of(parameters), strict=True)
-    _unread.update({parameter: region for parameter, region in regions if region and parameter.ndim})
-    _move_states_to_device([parameter for parameter in parameters if parameter not in _unread], *others)
+    _pending_regions.update({parameter: region for parameter, region in regions if region and parameter.ndim})
+    _move_states_to_device([parameter for parameter in parameters if parameter not in _pending_regions], *args)
 
 
 def _shard_parameter(
-    part: FSDPParam, parameter: nn.Parameter, device: torch.device, placement: Any, info: Any, *others: Any
+    fsdp_param: FSDPParam, parameter: nn.Parameter, device: torch.device, placement: Any, mesh_info: Any, *args: Any
 ) -> None:
     """Shard a parameter as FSDP2 does; of one that is mapped from a file, note the file and read only the shard.
 
-    With a custom placement, the whole parameter is read.
+    With a custom placement, the unsharded parameter is read.
     """
-    if (region := _unread.pop(parameter, None)) is not None:
-        source_regions[part] = region
+    if (region := _pending_regions.pop(parameter, None)) is not None:
+        source_regions[fsdp_param] = region
     if region is None or device.type == "cpu":
-        _init_sharded_param(part, parameter, device, placement, info, *others)
+        _init_sharded_param(fsdp_param, parameter, device, placement, mesh_info, *args)
         return
-    on_device = _shard_on_device(parameter, device, info) if placement is None else parameter.detach().to(device)
-    stand_in = nn.Parameter(on_device, parameter.requires_grad)
+    on_device = _shard_on_device(parameter, device, mesh_info) if placement is None else parameter.detach().to(device)
+    device_parameter = nn.Parameter(on_device, parameter.requires_grad)
     # torch marks a parameter with an attribute, to refuse one that two units share
-    attributes_before = {*vars(stand_in)}
-    vars(stand_in).update(vars(parameter))
-    _init_sharded_param(part, stand_in, device, placement, info, *others)
-    vars(parameter).update({name: value for name, value in vars(stand_in).items() if name not in attributes_before})
+    attributes_before = {*vars(device_parameter)}
+    vars(device_parameter).update(vars(parameter))
+    _init_sharded_param(fsdp_param, device_parameter, device, placement, mesh_info, *args)
+    vars(parameter).update(
+        {name: value for name, value in vars(device_parameter).items() if name not in attributes_before}
+    )
 
 
-def _shard_on_device(parameter: nn.Parameter, device: torch.device, info: Any) -> torch.Tensor:
+def _shard_on_device(parameter: nn.Parameter, device: torch.device, mesh_info: Any) -> torch.Tensor:
     """Return a full-size tensor on the device in which only the local shard, which torch keeps, is filled."""
-    rows = rows_of(len(parameter), getattr(info, "shard_mesh_size", 1), getattr(info, "shard_mesh_rank", 0))
-    whole = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
-    whole[rows.start : rows.stop].copy_(parameter.detach()[rows.start : rows.stop])
-    return whole
+    rows = shard_rows(
+        len(parameter), getattr(mesh_info, "shard_mesh_size", 1), getattr(mesh_info, "shard_mesh_rank", 0)
+    )
+    full_size = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
+    full_size[rows.start : rows.stop].copy_(parameter.detach()[rows.start : rows.stop])
+    return full_size

@@ -14,20 +14,20 @@ from enum import IntEnum
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
 from elaswave.core.collective_backend import gather_json
-from elaswave.engines.sharded.component import EnginePart
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of
+from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.snapshots.flat_shards import largest_shard
-from elaswave.engines.sharded.snapshots.snapshot import ShardVersion
+from elaswave.engines.sharded.snapshots.snapshot import Snapshot
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 
 MARGIN = 1.5  # on the growth of the shards, for the optimizer's temporaries, padding and fragmentation
-UNMEASURED_SHARE = 0.02  # of a device's memory, which counts as free until a step has shown its peak
+UNMEASURED_FREE_FRACTION = 0.02  # of a device's memory, which counts as free until a step has shown its peak
 
 
 class Fit(IntEnum):
-    """What a device has room for."""
+    """What fits into a device's memory: nothing, only the sharded state, or a whole training step."""
 
     NOTHING = 0
     STATE = 1
@@ -46,25 +46,25 @@ class Footprint:
     accumulates: bool
 
 
-def fit_of(wanted: Footprint, measured: Footprint, spare_bytes: int) -> Fit:
-    """Return what a device has room for with the `wanted` footprint.
+def fit_of(new: Footprint, measured: Footprint, free_bytes: int) -> Fit:
+    """Return whether a step, only the state, or nothing fits on a device after resharding to the `new` footprint.
 
-    `measured` is the footprint of a step that has left `spare_bytes` of the device unused.
+    `measured` is the footprint of a step that has left `free_bytes` of the device unused.
     """
-    state_growth = wanted.state_bytes - measured.state_bytes
-    growth = state_growth + wanted.sums_bytes - measured.sums_bytes
+    state_growth = new.state_bytes - measured.state_bytes
+    growth = state_growth + new.sums_bytes - measured.sums_bytes
     # From a step's second batch on, the gradient sums are in memory together with the activations.
-    beside_activations = measured.sums_bytes if wanted.accumulates and not measured.accumulates else 0
-    if MARGIN * growth + beside_activations <= spare_bytes:
+    sums_with_activations = measured.sums_bytes if new.accumulates and not measured.accumulates else 0
+    if MARGIN * growth + sums_with_activations <= free_bytes:
         return Fit.STEP
-    return Fit.STATE if MARGIN * state_growth <= spare_bytes + measured.sums_bytes else Fit.NOTHING
+    return Fit.STATE if MARGIN * state_growth <= free_bytes + measured.sums_bytes else Fit.NOTHING
 
 
-class Headroom(EnginePart):
-    """Estimates from the peak memory of past steps whether the present members' shards fit on their devices.
+class ReshardingMemoryCheck(EngineComponent):
+    """Estimates from the peak memory of past steps whether the current workers' shards fit on their devices.
 
     Attributes:
-        fit: how well the present members' shards fit on the fullest device.
+        fit: how well the current workers' shards fit on the fullest device.
     """
 
     fit: Fit = Fit.STEP
@@ -82,21 +82,21 @@ class Headroom(EnginePart):
         grid = self._engine.grid
         self._measured_grid = min(self._measured_grid or grid, grid, key=lambda grid: (grid.shards, grid.size))
 
-    def decide(self, snapshot: ShardVersion) -> None:
-        """Agree on what the devices have room for with this snapshot's shards, and set `fit`. Collective.
+    def decide(self, snapshot: Snapshot) -> None:
+        """Agree on whether the devices have enough memory for this snapshot's shards, and set `fit`. Collective.
 
         The workers that have measured a step decide for all.
         """
         if self._member.device == CPU:
             return
         reports = gather_json(self._loop.workers.group, [self._own_fit(snapshot), self._measured_grid is not None])
-        has_lacked_room = self.fit is not Fit.STEP
+        was_out_of_memory = self.fit is not Fit.STEP
         self.fit = Fit(min([fit for fit, is_measured in reports if is_measured] or [fit for fit, _ in reports]))
-        if has_lacked_room and self.fit is Fit.STEP:
+        if was_out_of_memory and self.fit is Fit.STEP:
             self._loop.waiting.end()
 
-    def _own_fit(self, snapshot: ShardVersion) -> Fit:
-        """Estimate whether this device has room for a step, only the state, or nothing, with the present shards.
+    def _own_fit(self, snapshot: Snapshot) -> Fit:
+        """Estimate whether this device has room for a step, only the state, or nothing, with the current shards.
 
         The estimate compares their growth with the memory that past steps have left unused.
         """
@@ -105,23 +105,25 @@ class Headroom(EnginePart):
         if not (total_bytes := memory(device).total_bytes):
             return Fit.STEP
         self.note_peak()
-        spare_bytes = max(0, usable_memory(device) - self._peak_bytes)
+        free_bytes = max(0, usable_memory(device) - self._peak_bytes)
         if self._measured_grid is None:
-            spare_bytes = min(spare_bytes, int(UNMEASURED_SHARE * total_bytes))
-        trained = [weight for weight in engine.kept.parameters() if is_sharded(weight) and weight.requires_grad]
+            free_bytes = min(free_bytes, int(UNMEASURED_FREE_FRACTION * total_bytes))
+        trained = [weight for weight in engine.registered.parameters() if is_sharded(weight) and weight.requires_grad]
         dtype = dtype_of_sums(engine.gradients.numerics, device)
-        sums = tuple(leaf_of(weight, engine.grid.degrees)._replace(dtype=dtype) for weight in trained)
-        is_offloaded = engine.kept.device == CPU
-        state = () if is_offloaded else (*snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values()))
+        sums = tuple(tensor_info_of(weight, engine.grid.degrees)._replace(dtype=dtype) for weight in trained)
+        is_offloaded = engine.registered.device == CPU
+        state = (
+            () if is_offloaded else (*snapshot.tensor_infos, *(shard.tensor_info for shard in snapshot.frozen.values()))
+        )
 
         def footprint(grid: Grid) -> Footprint:
             return Footprint(
-                state_bytes=largest_shard(state, grid.num_parts),
-                sums_bytes=largest_shard(sums, grid.num_parts),
-                accumulates=self._loop.request.batches_per_step > grid.size // grid.partners * grid.batches,
+                state_bytes=largest_shard(state, grid.replica_size),
+                sums_bytes=largest_shard(sums, grid.replica_size),
+                accumulates=self._loop.request.batches_per_step > grid.size // grid.mp_size * grid.batches,
             )
 
-        return fit_of(footprint(engine.grid), footprint(self._measured_grid or engine.script_grid), spare_bytes)
+        return fit_of(footprint(engine.grid), footprint(self._measured_grid or engine.script_grid), free_bytes)
 
     def must_wait(self) -> bool:
         """Return whether the workers must wait for a replacement, between two steps, as a step would not fit.
@@ -133,5 +135,5 @@ class Headroom(EnginePart):
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
         if why_over := self._loop.waiting.review_between_steps(reason).why_over:
             self._loop.waiting.end()
-            self._engine.endings.stop_with_error(f"{reason}, and {why_over}")
+            self._engine.shutdown.stop_with_error(f"{reason}, and {why_over}")
         return True

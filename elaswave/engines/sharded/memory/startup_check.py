@@ -16,7 +16,7 @@ from elaswave.communicator.torch_group import resolve
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of
+from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.master_weights import Master
 from elaswave.engines.sharded.memory.estimates import ModelSize, connection_bytes
 from elaswave.engines.sharded.memory.verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
@@ -55,7 +55,9 @@ def check_hosts(engine: "ShardedEngine") -> None:
     def routes_of(copies: int) -> Routes:
         return copy_routes(workers.domains_of(workers.ids), copies, engine.grid)
 
-    _carry_out(engine, lambda model: judge_hosts(model, _shards(engine), hosts, engine.shards.copies, routes_of))
+    _apply_verdict(
+        engine, lambda model: judge_hosts(model, _num_shards(engine), hosts, engine.shards.copies, routes_of)
+    )
 
 
 def check_devices(engine: "ShardedEngine") -> None:
@@ -64,37 +66,37 @@ def check_devices(engine: "ShardedEngine") -> None:
     An unedited script gets compact gradient sums instead, where these help.
     """
     member = engine.member
-    _, first_unit = engine.kept.units[0]
+    _, first_unit = engine.registered.units[0]
     capacity = min(gather_json(engine.loop.workers.group, devices.memory(first_unit.device).total_bytes))
-    may_narrow = this_worker.is_unedited and "numerics" not in member.config.training.model_fields_set
+    may_use_compact = this_worker.is_unedited and "numerics" not in member.config.training.model_fields_set
 
     def judge(model: ModelSize) -> Verdict:
         return judge_devices(
             model,
-            _shards(engine),
+            _num_shards(engine),
             engine.gradients.numerics,
             capacity,
-            may_narrow=may_narrow,
+            may_use_compact=may_use_compact,
             is_resumed=member.step > 0,
             nccl_bytes=_nccl_bytes(engine, first_unit.device),
         )
 
     if capacity:
-        _carry_out(engine, judge)
+        _apply_verdict(engine, judge)
 
 
 def _nccl_bytes(engine: "ShardedEngine", device: torch.device) -> int:
     """Estimate the memory of NCCL's connections on a device of the largest node; 0 if the job doesn't use NCCL."""
     if resolve(engine.member.config.elasticity.collectives, device) is not Collectives.NCCL:
         return 0
-    shards = _shards(engine)
-    partners = engine.script_grid.partners
+    shards = _num_shards(engine)
+    mp_size = engine.script_grid.mp_size
     sizes = Counter(engine.shards.snapshots.nodes()).values()
-    per_node = max(sizes) if len(sizes) > 1 else shards * partners
-    return connection_bytes(shards, partners, per_node, engine.gradients.numerics)
+    per_node = max(sizes) if len(sizes) > 1 else shards * mp_size
+    return connection_bytes(shards, mp_size, per_node, engine.gradients.numerics)
 
 
-def _shards(engine: "ShardedEngine") -> int:
+def _num_shards(engine: "ShardedEngine") -> int:
     """Return the number of shards to judge by: at least as many as the script has asked for.
 
     So a failure at the start can't make the job choose other gradient sums, which would change its results.
@@ -102,7 +104,7 @@ def _shards(engine: "ShardedEngine") -> int:
     return max(engine.grid.shards, engine.script_grid.shards)
 
 
-def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -> None:
+def _apply_verdict(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -> None:
     """Ask `judge` whether the model fits, and if not, refuse the job, switch to compact sums, or warn. Collective.
 
     The optimizers' state is measured, by trial steps, only if the model doesn't fit with the largest likely state.
@@ -113,65 +115,77 @@ def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -
     def judge_with(optimizer_bytes: float) -> Verdict:
         return judge(replace(weights, state_bytes=weights.state_bytes + optimizer_bytes))
 
-    is_ample = judge_with(STATE_BYTES_MAX * weights.trained_elements).outcome is Outcome.FITS
-    if all(gather_json(workers.group, is_ample)):  # after a failure in this check, some may have narrowed their sums
+    fits_any_optimizer = judge_with(STATE_BYTES_MAX * weights.trained_elements).outcome is Outcome.FITS
+    # after a failure in this check, some may have switched to compact sums
+    if all(gather_json(workers.group, fits_any_optimizer)):
         return
     verdict = judge_with(min(gather_json(workers.group, _optimizer_bytes(engine))))
     if verdict.outcome is Outcome.REFUSED:
-        raise NotElastic("the sharded model", type(engine.kept.modules[0]).__name__, verdict.problem, verdict.remedy)
-    if verdict.outcome is Outcome.NARROWED:
+        raise NotElastic(
+            "the sharded model", type(engine.registered.modules[0]).__name__, verdict.problem, verdict.remedy
+        )
+    if verdict.outcome is Outcome.USES_COMPACT:
         engine.gradients.narrow()
     if verdict.text and workers.is_first:
         worker_log.warning(f"the sharded model {verdict.text}")
 
 
-def _elements(engine: "ShardedEngine", parameter: torch.Tensor) -> int:
+def _elements_per_mp_rank(engine: "ShardedEngine", parameter: torch.Tensor) -> int:
     """Return a parameter's number of elements per worker of a model-parallel group, before it is sharded."""
     grid = engine.script_grid
-    leaf = leaf_of(parameter, grid.degrees)
-    return math.prod(leaf.partner_shape) * leaf.partners // grid.partners
+    tensor_info = tensor_info_of(parameter, grid.degrees)
+    return math.prod(tensor_info.mp_local_shape) * tensor_info.mp_size // grid.mp_size
 
 
 def size_of_weights(engine: "ShardedEngine") -> ModelSize:
-    """Return the size of the kept models without the optimizers' state.
+    """Return the size of the registered models without the optimizers' state.
 
     Until the first snapshot, all frozen weights count as being in files.
     """
-    stepped = {id(parameter) for parameter in engine.kept.parameters() if parameter.requires_grad}
-    blocks = list[int]()
+    trained_ids = {id(parameter) for parameter in engine.registered.parameters() if parameter.requires_grad}
+    unit_elements = list[int]()
     trained_bytes = 0
     frozen_bytes = 0
-    for _, unit in engine.kept.units:
-        blocks.append(0)
-        for parameter in (part.sharded_param for part in unit.fsdp_params):
-            elements = _elements(engine, parameter)
-            if id(parameter) in stepped:
-                blocks[-1] += elements
+    for _, unit in engine.registered.units:
+        unit_elements.append(0)
+        for parameter in (fsdp_param.sharded_param for fsdp_param in unit.fsdp_params):
+            elements = _elements_per_mp_rank(engine, parameter)
+            if id(parameter) in trained_ids:
+                unit_elements[-1] += elements
                 trained_bytes += elements * parameter.itemsize
             else:
                 frozen_bytes += elements * parameter.itemsize
-    in_files = sum(shard.leaf.partner_shape[0] * shard.leaf.row_bytes for shard in engine.shards.frozen.values())
-    masters = [part for _, unit in engine.kept.units for part in unit.fsdp_params if isinstance(part, Master)]
+    bytes_in_files = sum(
+        shard.tensor_info.mp_local_shape[0] * shard.tensor_info.row_bytes for shard in engine.shards.frozen.values()
+    )
+    masters = [
+        fsdp_param
+        for _, unit in engine.registered.units
+        for fsdp_param in unit.fsdp_params
+        if isinstance(fsdp_param, Master)
+    ]
     return ModelSize(
         state_bytes=trained_bytes,
-        trained_elements=sum(blocks),
-        block_elements=max(blocks),
+        trained_elements=sum(unit_elements),
+        block_elements=max(unit_elements),
         frozen_bytes=frozen_bytes,
-        copied_frozen_bytes=max(0, frozen_bytes - in_files) if engine.shards.have_copies else 0,
-        unsharded_bytes=sum(master.whole.nbytes for master in masters),
-        viewed_bytes=sum(master.whole.nbytes for master in masters if master.whole.dtype == master.sharded_param.dtype),
-        is_offloaded=engine.kept.device == devices.CPU,
+        copied_frozen_bytes=max(0, frozen_bytes - bytes_in_files) if engine.shards.have_copies else 0,
+        unsharded_bytes=sum(master.unsharded.nbytes for master in masters),
+        viewed_bytes=sum(
+            master.unsharded.nbytes for master in masters if master.unsharded.dtype == master.sharded_param.dtype
+        ),
+        is_offloaded=engine.registered.device == devices.CPU,
     )
 
 
 def _optimizer_bytes(engine: "ShardedEngine") -> int:
     """Return the bytes of state that the optimizers have for the sharded parameters after the first step."""
-    sharded = {id(part.sharded_param) for _, unit in engine.kept.units for part in unit.fsdp_params}
+    sharded = {id(fsdp_param.sharded_param) for _, unit in engine.registered.units for fsdp_param in unit.fsdp_params}
     total = 0
-    for optimizer in engine.kept.optimizers:
+    for optimizer in engine.registered.optimizers:
         for group in optimizer.param_groups:
             trained = [weight for weight in group["params"] if weight.requires_grad and id(weight) in sharded]
             for dtype in {weight.dtype for weight in trained}:
-                elements = sum(_elements(engine, weight) for weight in trained if weight.dtype is dtype)
-                total += elements * state_width(optimizer, group, dtype, engine.kept.device)
+                elements = sum(_elements_per_mp_rank(engine, weight) for weight in trained if weight.dtype is dtype)
+                total += elements * state_width(optimizer, group, dtype, engine.registered.device)
     return total

@@ -33,7 +33,7 @@ Routes = Sequence[tuple[int, int]]  # ranks of the owner and of a holder of each
 
 class Outcome(Enum):
     FITS = auto()
-    NARROWED = auto()  # the job switches from exact to compact gradient sums
+    USES_COMPACT = auto()  # the job switches from exact to compact gradient sums
     DOUBTFUL = auto()
     REFUSED = auto()
 
@@ -54,7 +54,7 @@ def judge_devices(
     numerics: Numerics,
     capacity: int,
     *,
-    may_narrow: bool,
+    may_use_compact: bool,
     is_resumed: bool,
     nccl_bytes: int = 0,
 ) -> Verdict:
@@ -62,7 +62,7 @@ def judge_devices(
 
     Args:
         capacity: the bytes of the smallest device.
-        may_narrow: the job may take compact sums in place of exact ones.
+        may_use_compact: the job may take compact sums in place of exact ones.
         is_resumed: the run resumes from a checkpoint, and so keeps its numerics.
         nccl_bytes: the estimated `connection_bytes`, which are no part of the lower bound.
     """
@@ -70,25 +70,25 @@ def judge_devices(
     if needed <= capacity:
         return Verdict(Outcome.FITS)
     problem = f"needs about {_size(needed)} on each device before any activation, and one has {_size(capacity)}"
-    is_hopeless = least_device_bytes(model, shards, numerics) > capacity
-    remedy = _more_shards(model, numerics, capacity - nccl_bytes)
+    exceeds_lower_bound = least_device_bytes(model, shards, numerics) > capacity
+    remedy = _advise_more_shards(model, numerics, capacity - nccl_bytes)
     if numerics is Numerics.EXACT and not is_resumed:
         with_compact = device_bytes(model, shards, Numerics.COMPACT) + nccl_bytes
         compact = f"--training.numerics=compact, which is reproducible, too, and needs about {_size(with_compact)}"
-        if may_narrow and least_device_bytes(model, shards, Numerics.COMPACT) <= capacity:
-            return Verdict(Outcome.NARROWED, problem, f"so this run takes {compact}")
+        if may_use_compact and least_device_bytes(model, shards, Numerics.COMPACT) <= capacity:
+            return Verdict(Outcome.USES_COMPACT, problem, f"so this run takes {compact}")
         if with_compact <= capacity:
             remedy = f"use {compact}"
-    return Verdict(Outcome.REFUSED if is_hopeless else Outcome.DOUBTFUL, problem, remedy)
+    return Verdict(Outcome.REFUSED if exceeds_lower_bound else Outcome.DOUBTFUL, problem, remedy)
 
 
-def _more_shards(model: ModelSize, numerics: Numerics, capacity: int) -> str:
+def _advise_more_shards(model: ModelSize, numerics: Numerics, capacity: int) -> str:
     """Return the advice for a model that doesn't fit: the fewest shards with which it would, if there are any."""
-    counts = range(1, SHARDS_MAX)
-    index = bisect_left(counts, True, key=lambda shards: device_bytes(model, shards, numerics) <= capacity)
-    if index == len(counts):
+    shard_counts = range(1, SHARDS_MAX)
+    index = bisect_left(shard_counts, True, key=lambda shards: device_bytes(model, shards, numerics) <= capacity)
+    if index == len(shard_counts):
         return "shard it in smaller blocks, or use devices with more memory"
-    return f"use workers for at least {counts[index]} shards, or freeze parameters"
+    return f"use workers for at least {shard_counts[index]} shards, or freeze parameters"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,8 +106,8 @@ class Host:
 
     def limits(self) -> Mapping[tuple[str, str], int]:
         """Return the memory limits in bytes that apply here, keyed by ("container" or "machine", its name)."""
-        of_container = {("container", self.node): self.container_bytes} if self.container_bytes else {}
-        return of_container | {("machine", self.machine): self.machine_bytes}
+        container_limit = {("container", self.node): self.container_bytes} if self.container_bytes else {}
+        return container_limit | {("machine", self.machine): self.machine_bytes}
 
 
 def judge_hosts(
@@ -117,31 +117,31 @@ def judge_hosts(
 
     `hosts` is indexed by rank. Given a number of copies, `routes_of` returns the (owner, holder) ranks of each copy.
     """
-    if not (problem := _shortage(model, shards, hosts, routes_of(copies))):
+    if not (problem := _describe_shortage(model, shards, hosts, routes_of(copies))):
         return Verdict(Outcome.FITS)
     remedy = "give the job more memory or more nodes, or freeze parameters"
-    for fewer in range(min(copies, len(hosts)) - 1, 0, -1):
-        if not _shortage(model, shards, hosts, routes_of(fewer)):
-            remedy = f"use --snapshot.copies={fewer}, or give the job more memory"
+    for fewer_copies in range(min(copies, len(hosts)) - 1, 0, -1):
+        if not _describe_shortage(model, shards, hosts, routes_of(fewer_copies)):
+            remedy = f"use --snapshot.copies={fewer_copies}, or give the job more memory"
             break
     return Verdict(Outcome.REFUSED, problem, remedy)
 
 
-def _shortage(model: ModelSize, shards: int, hosts: Sequence[Host], routes: Routes) -> str:
+def _describe_shortage(model: ModelSize, shards: int, hosts: Sequence[Host], routes: Routes) -> str:
     """Describe the first container or machine that is too small; empty if there is none."""
     remote_copies = Counter(holder for owner, holder in routes if hosts[owner].node != hosts[holder].node)
-    needs = grouped(
-        (place, host_bytes(model, shards, remote_copies[rank], is_pinned=host.is_pinned))
+    usage = grouped(
+        (scope, host_bytes(model, shards, remote_copies[rank], is_pinned=host.is_pinned))
         for rank, host in enumerate(hosts)
-        for place in host.limits()
+        for scope in host.limits()
     )
     for rank, host in enumerate(hosts):
-        for place, limit in host.limits().items():
-            if (needed := sum(needs[place])) > limit:
+        for scope, limit in host.limits().items():
+            if (needed := sum(usage[scope])) > limit:
                 what = "state and snapshots" if model.is_offloaded else "snapshots"
                 return (
-                    f"needs {_size(needed)} of host memory for the {what} of {counted(len(needs[place]), 'worker')} "
-                    f"in the {place[0]} of rank {rank}, which has {_size(limit)}"
+                    f"needs {_size(needed)} of host memory for the {what} of {counted(len(usage[scope]), 'worker')} "
+                    f"in the {scope[0]} of rank {rank}, which has {_size(limit)}"
                 )
     return ""
 

@@ -1,7 +1,8 @@
 """Lets optimizers step this worker's local shards as plain tensors.
 
 torch would dispatch each operation for sharded tensors, which takes longer than computing it, and longer still when the
-members have just changed. For optimizers whose results depend on more than a row, see `unsharded_steps`.
+workers have just changed. For optimizers whose results depend on more than one row of a parameter, see
+`unsharded_steps`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,7 +15,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, local_slice_of
 from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
 from elaswave.engines.sharded.fsdp.plain_optimizers import plain_parameters, plain_states, sharded_state
 from elaswave.script.kept import is_sharded
@@ -24,21 +25,22 @@ from elaswave.state.state_copies import copy_state, map_either
 def use_shards(optimizer: torch.optim.Optimizer, sharded_of: Mapping[nn.Parameter, nn.Parameter]) -> None:
     """Give an optimizer sharded parameters in place of the unsharded ones that it was made for; its state follows."""
     for group in optimizer.param_groups:
-        for whole in group["params"]:
-            if whole in sharded_of and (state := optimizer.state.pop(whole, None)):
-                optimizer.state[sharded_of[whole]] = {
-                    name: _widened(value, whole, sharded_of[whole]) for name, value in state.items()
+        for unsharded in group["params"]:
+            if unsharded in sharded_of and (state := optimizer.state.pop(unsharded, None)):
+                optimizer.state[sharded_of[unsharded]] = {
+                    name: _promoted_to_shard_dtype(value, unsharded, sharded_of[unsharded])
+                    for name, value in state.items()
                 }
-        group["params"] = [sharded_of.get(whole, whole) for whole in group["params"]]
+        group["params"] = [sharded_of.get(unsharded, unsharded) for unsharded in group["params"]]
     shard_state(optimizer)
 
 
-def _widened(value: Any, whole: nn.Parameter, sharded: nn.Parameter) -> Any:
+def _promoted_to_shard_dtype(value: Any, unsharded: nn.Parameter, sharded: nn.Parameter) -> Any:
     """Widen a state tensor that has the parameter's shape to the shard's dtype; return other values as they are.
 
     With mixed precision a shard is wider than the weight was, and torch would widen the state when it loads it.
     """
-    if isinstance(value, torch.Tensor) and value.is_floating_point() and value.shape == whole.shape:
+    if isinstance(value, torch.Tensor) and value.is_floating_point() and value.shape == unsharded.shape:
         return value.to(torch.promote_types(value.dtype, sharded.dtype))
     return value
 
@@ -59,10 +61,10 @@ def shard_state(optimizer: torch.optim.Optimizer) -> None:
 
 def _sharded_like(parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
     """Shard a full-size tensor like `parameter`; a sharded tensor or another subclass is returned as it is."""
-    whole = _plain_if_replicated(tensor)
-    if type(whole) is not torch.Tensor:
-        return whole
-    shard = part_of(whole, parameter).to(parameter.device, copy=True, memory_format=torch.contiguous_format)
+    unsharded = _plain_if_replicated(tensor)
+    if type(unsharded) is not torch.Tensor:
+        return unsharded
+    shard = local_slice_of(unsharded, parameter).to(parameter.device, copy=True, memory_format=torch.contiguous_format)
     return dtensor_like(shard, parameter)
 
 
@@ -79,7 +81,7 @@ class StepCallbacks(NamedTuple):
     on_use: Callable[[], None] | None = None  # if the script uses one of these meanwhile, or its gradient
 
 
-class _OpenStep(NamedTuple):
+class _StepInProgress(NamedTuple):
     """An optimizer's step in progress, with the sharded `parameters` and their `states` before the step.
 
     Both are keyed by the id of the plain parameter that stands in.
@@ -95,11 +97,11 @@ class _OpenStep(NamedTuple):
         return [tensor for pair in pairs for tensor in pair if tensor is not None]
 
 
-class RowwiseSteps:
+class LocalShardSteps:
     """Lets optimizers see this worker's local shards as plain parameters, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
-        self._open_steps = list[_OpenStep]()
+        self._steps_in_progress = list[_StepInProgress]()
         self._hook = register_optimizer_step_post_hook(self._end)
 
     def close(self) -> None:
@@ -115,16 +117,16 @@ class RowwiseSteps:
         for group in optimizer.param_groups:
             are_sharded = [*map(isinstance, group["params"], repeat(DTensor))]
             group_sharded = [*compress(group["params"], are_sharded)]
-            stand_ins = plain_parameters(group_sharded)
-            # The stand-ins take the places of the sharded parameters; all others stay.
-            group["params"][:] = map_either(are_sharded, group["params"], lambda _, new=stand_ins: new, list)
+            local_parameters = plain_parameters(group_sharded)
+            # The local parameters take the places of the sharded parameters; all others stay.
+            group["params"][:] = map_either(are_sharded, group["params"], lambda _, new=local_parameters: new, list)
             sharded += group_sharded
-            plain += stand_ins
+            plain += local_parameters
         state_by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
         states = [*map(state_by_id.get, map(id, sharded))]
         _replace_entries(optimizer.state, sharded, plain, plain_states(states))
         ids = [*map(id, plain)]
-        step = _OpenStep(
+        step = _StepInProgress(
             dict(zip(ids, sharded, strict=True)),
             dict(zip(ids, states, strict=True)),
             plain,
@@ -133,10 +135,10 @@ class RowwiseSteps:
         if step.callbacks.on_use is not None:
             for tensor in step.sharded_tensors():
                 watch_use(tensor, step.callbacks.on_use)
-        self._open_steps.append(step)
+        self._steps_in_progress.append(step)
 
     @contextmanager
-    def shown_to(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    def with_local_shards(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
         """Let an optimizer see plain local shards in this context, as it does in a step."""
         self.begin(optimizer)
         try:
@@ -146,9 +148,9 @@ class RowwiseSteps:
 
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Give an optimizer its sharded parameters and state back, and call the step's `at_end`."""
-        if not self._open_steps:
+        if not self._steps_in_progress:
             return
-        step = self._open_steps.pop()  # empty if this step is nested in another one
+        step = self._steps_in_progress.pop()  # empty if this step is nested in another one
         at_end, on_use = step.callbacks
         if on_use is not None:
             for tensor in step.sharded_tensors():
@@ -164,11 +166,11 @@ class RowwiseSteps:
 
 
 def _replace_entries(
-    table: dict[Any, Any], old_keys: Sequence[Any], new_keys: Sequence[Any], values: Iterable[Any]
+    mapping: dict[Any, Any], old_keys: Sequence[Any], new_keys: Sequence[Any], values: Iterable[Any]
 ) -> None:
     """Replace the entries of `old_keys` in a table by those of `new_keys`; empty values are left out."""
     old_ids = {*map(id, old_keys)}
-    others = [entry for entry, its_id in zip(table.items(), map(id, table), strict=True) if its_id not in old_ids]
+    others = [entry for entry, key_id in zip(mapping.items(), map(id, mapping), strict=True) if key_id not in old_ids]
     new_entries = [entry for entry in zip(new_keys, values, strict=True) if entry[1]]
-    table.clear()
-    table.update(others + new_entries)
+    mapping.clear()
+    mapping.update(others + new_entries)

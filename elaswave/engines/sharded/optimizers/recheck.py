@@ -1,4 +1,7 @@
-"""Checks an optimizer's step for wrong results: the holders of a shard's snapshot step it, too; see `twins`."""
+"""Detects silent data corruption in an optimizer step: the peers that back up a shard step it, too.
+
+`peer_shards` adds their copies to the optimizer.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -8,14 +11,14 @@ import torch
 from torch import nn
 
 from elaswave.base.device_copies import PendingRead
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of
-from elaswave.engines.sharded.fsdp.held_tensors import memory_of
+from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
+from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
 from elaswave.engines.sharded.fsdp.plain_optimizers import has_step_hooks
 from elaswave.engines.sharded.optimizers.local_steps import StepCallbacks
 from elaswave.engines.sharded.optimizers.peer_shards import (
-    Numbers,
+    IndexByStorage,
+    PeerShardCopies,
     StepDigests,
-    Twins,
     add_digest,
     outvoted,
     sampled_parameters,
@@ -28,26 +31,27 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class Neighbours:
-    """Repeats a sample of the neighbours' optimizer steps, and compares the digests.
+class OptimizerRecheck:
+    """Repeats a sample of the peers' optimizer steps, and compares the digests.
 
-    All members call each method at the same point.
+    All workers call each method at the same point.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         # For each checked call of an optimizer: the ranks whose shards it has stepped here, and their digests.
-        self._verified = list[tuple[list[int], Digests]]()
+        self._checked_steps = list[tuple[list[int], Digests]]()
 
     def forget(self) -> None:
         """Drop the digests of the optimizer steps that were checked since the last commit."""
-        self._verified = []
+        self._checked_steps = []
 
     def join_step(self, optimizer: torch.optim.Optimizer) -> StepCallbacks | None:
-        """Let an optimizer that is about to step also step a sample of the neighbours' shards, to check their results.
+        """Let an optimizer also update copies of some peers' shards in its next step, to verify the peers' results.
 
-        The sample's parameters are the `Twins`. Return the step's callbacks, or None if this step isn't checked. An
-        optimizer with hooks never is, as the script's hooks must not see twins in some steps only.
+        The copies come from the last snapshot, and the peers send their gradients. Return the step's callbacks, or None
+        if this step isn't checked. An optimizer with hooks never is, as its hooks must not see further parameters in
+        some steps only.
         """
         engine = self._engine
         if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
@@ -57,27 +61,31 @@ class Neighbours:
         device = parameters[0].device
         snapshot = engine.shards.committed()
         grid = engine.grid
-        rank = engine.kept.rank
-        copies = {
-            owner: LocalShards(snapshot.shards[grid.part_of(owner)], snapshot.leaves, grid, owner)
+        rank = engine.registered.rank
+        peer_snapshots = {
+            owner: LocalShards(snapshot.shards[grid.shard_id_of(owner)], snapshot.tensor_infos, grid, owner)
             for owner, holder in snapshot.routes
             if holder == rank
         }
         own_gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-        leaves = [leaf_of(gradient, grid.degrees) for gradient in own_gradients]
-        gradients = {owner: LocalShards.empty(leaves, grid, owner, device) for owner in copies}
+        tensor_infos = [tensor_info_of(gradient, grid.degrees) for gradient in own_gradients]
+        gradients = {owner: LocalShards.empty(tensor_infos, grid, owner, device) for owner in peer_snapshots}
         if snapshot.routes:
             own_shard = packed_on_device(own_gradients)
             sends = [(holder, own_shard) for owner, holder in snapshot.routes if owner == rank]
-            engine.collectives.shift(device, sends, [(owner, of_owner.shard) for owner, of_owner in gradients.items()])
-        numbers: Numbers = {memory_of(tensor): number for number, tensor in enumerate(engine.shards.tensors())}
-        twins = Twins(optimizer, parameters, numbers, copies, gradients)
-        end_check = self.verify(optimizer, {rank: dict(enumerate(parameters)), **twins.parameters})
-        _, digests = self._verified[-1]
+            engine.collectives.shift(
+                device, sends, [(owner, owner_gradients.shard) for owner, owner_gradients in gradients.items()]
+            )
+        index_by_storage: IndexByStorage = {
+            storage_key_of(tensor): number for number, tensor in enumerate(engine.shards.tensors())
+        }
+        peer_copies = PeerShardCopies(optimizer, parameters, index_by_storage, peer_snapshots, gradients)
+        digest_outputs = self.verify(optimizer, {rank: dict(enumerate(parameters)), **peer_copies.parameters})
+        _, digests = self._checked_steps[-1]
 
         def end() -> None:
-            end_check()
-            twins.remove()
+            digest_outputs()
+            peer_copies.remove()
 
         # If the script uses its model within the optimizer's step, the copies miss that. Changing the digest of the
         # inputs then keeps this worker out of the comparison.
@@ -88,43 +96,43 @@ class Neighbours:
     ) -> Callable[[], None]:
         """Digest the inputs of an optimizer's step, and return a function that digests its outputs afterwards.
 
-        `parameters`: by rank of their owner, then by number. `wrong_steppers` compares the digests of all workers.
+        `parameters`: by rank of their owner, then by number. `faulty_workers` compares the digests of all workers.
         """
         digests = Digests(self._engine.member.mesh.read)
-        self._verified.append(([*parameters], digests))
-        for owner, its_parameters in parameters.items():
-            add_digest(digests, (owner, "inputs"), optimizer, its_parameters, with_gradients=True)
+        self._checked_steps.append(([*parameters], digests))
+        for owner, owner_parameters in parameters.items():
+            add_digest(digests, (owner, "inputs"), optimizer, owner_parameters, with_gradients=True)
 
         def end() -> None:
-            for owner, its_parameters in parameters.items():
-                add_digest(digests, (owner, "outputs"), optimizer, its_parameters, with_gradients=False)
+            for owner, owner_parameters in parameters.items():
+                add_digest(digests, (owner, "outputs"), optimizer, owner_parameters, with_gradients=False)
 
         return end
 
     def step_digests(self) -> list[StepDigests]:
         """Return the digests of the optimizer steps that were checked since the last commit."""
-        part_of = self._engine.grid.part_of
+        shard_id_of = self._engine.grid.shard_id_of
         step_digests = list[StepDigests]()
-        for call, (owners, digests) in enumerate(self._verified):
+        for call, (owners, digests) in enumerate(self._checked_steps):
             results = defaultdict(int, digests.results())  # a worker's shard may be empty
             step_digests += [
-                StepDigests(call, part_of(owner), results[owner, "inputs"], results[owner, "outputs"])
+                StepDigests(call, shard_id_of(owner), results[owner, "inputs"], results[owner, "outputs"])
                 for owner in owners
             ]
         return step_digests
 
     def pending_reads(self) -> list[PendingRead]:
-        return [pending for _, digests in self._verified for pending in digests.pending_reads()]
+        return [pending for _, digests in self._checked_steps for pending in digests.pending_reads()]
 
-    def wrong_steppers(self, reports: Sequence[Sequence[Any]]) -> tuple[str, ...]:
+    def faulty_workers(self, reports: Sequence[Sequence[Any]]) -> tuple[str, ...]:
         """Return the ids of the workers whose optimizer steps disagree with the majority for the same inputs.
 
         `reports` has the `step_digests` of each worker.
         """
-        self._verified = []
+        self._checked_steps = []
         ranks = outvoted([[StepDigests(*row) for row in report] for report in reports])
         if len(ranks) == len(reports) > 2:  # no processor is faulty in all workers at once
-            names = " or ".join(type(optimizer).__name__ for optimizer in self._engine.kept.optimizers)
+            names = " or ".join(type(optimizer).__name__ for optimizer in self._engine.registered.optimizers)
             reason = "gives each worker other weights for the same shard, as if it summed over all parameters"
             raise NotElastic("optimizer", names, reason, "use another")
         return tuple(self._engine.loop.workers.ids[rank] for rank in sorted(ranks))

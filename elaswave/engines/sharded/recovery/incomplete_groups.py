@@ -9,7 +9,7 @@ meanwhile writes a checkpoint of ElasWave, in place of the script's or the frame
 groups; if there are too few of those, the group's own workers hold the rest.
 
 No replacement can join if the worker fails outside of a loop's steps, or in the last step of data that end the loop.
-The rest of that group then restarts, and the whole groups go on. Without any, the job saves, and all workers restart
+The rest of that group then restarts, and the complete groups go on. Without any, the job saves, and all workers restart
 from there.
 """
 
@@ -22,20 +22,20 @@ from elaswave.base.log import worker_log
 from elaswave.core.ending import note_departure
 from elaswave.core.joining import patience_for_others_s
 from elaswave.core.views import first_interrupting
-from elaswave.engines.sharded.checkpoints import ServedParts
-from elaswave.engines.sharded.component import EnginePart
-from elaswave.engines.sharded.grid import lacking_ranks
+from elaswave.engines.sharded.checkpoints import AssignedParts
+from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.grid import missing_ranks_by_group
 from elaswave.errors import Fenced, PeerLost
 from elaswave.state.zero.snapshot_ring import RestorePlan
 
 LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
 
 
-class Vacancy(EnginePart):
+class IncompleteGroups(EngineComponent):
     """The wait of the survivors while a model-parallel group is incomplete.
 
     Attributes:
-        plan: while the vacancy is open, the state that all workers go back to, and who has which shard of it.
+        plan: during the wait, the state that all workers go back to, and who has which shard of it.
         members: ids of the workers that have agreed on that plan.
     """
 
@@ -44,49 +44,51 @@ class Vacancy(EnginePart):
     _node_ids = frozenset[str]()  # the job's nodes when all groups were last complete
 
     @property
-    def is_open(self) -> bool:
+    def is_waiting(self) -> bool:
         """Whether a model-parallel group is incomplete. The script's tensors are invalid meanwhile."""
         return self.plan is not None
 
-    def open(self, plan: RestorePlan) -> None:
-        """Begin the wait for a replacement; `plan` names the state that the present workers go back to."""
+    def begin_wait(self, plan: RestorePlan) -> None:
+        """Begin the wait for a replacement; `plan` names the state that the current workers go back to."""
         self.plan = plan
         self.members = self._loop.workers.ids
 
-    def close(self) -> None:
-        """End the wait for a replacement, if any, and note the present nodes, to tell later if one has failed."""
-        if self.is_open:
+    def end_wait(self) -> None:
+        """End the wait for a replacement, if any, and note the current nodes, to tell later if one has failed."""
+        if self.is_waiting:
             self._loop.waiting.end()
         self.plan = None
         self._node_ids = frozenset(self._engine.shards.snapshots.nodes())
 
-    def served_parts(self) -> ServedParts | None:
+    def assigned_checkpoint_parts(self) -> AssignedParts | None:
         """Return the checkpoint parts that this worker writes while a model-parallel group is incomplete, else None."""
         if self.plan is None:
             return None
-        numbers = [part for part, server in enumerate(self.plan.servers) if server == self._loop.workers.own_id]
-        return ServedParts(numbers, self._member.entered_epoch)
+        numbers = [
+            shard_id for shard_id, writer_id in enumerate(self.plan.servers) if writer_id == self._loop.workers.own_id
+        ]
+        return AssignedParts(numbers, self._member.entered_epoch)
 
     # -- what is missing ---------------------------------------------------------------------------------------
 
     @property
-    def lacking(self) -> list[list[int]]:
+    def missing_ranks(self) -> list[list[int]]:
         """The missing ranks of each incomplete model-parallel group."""
         view = self._member.view
         ranks = view.ranks_by_worker() if view else {}
         present = [ranks.get(worker_id, 0) for worker_id in self._loop.workers.ids]
-        return lacking_ranks(present, self._engine.script_grid.partners)
+        return missing_ranks_by_group(present, self._engine.script_grid.mp_size)
 
     @property
     def reason(self) -> str:
-        lacking = self.lacking
-        groups = "a model-parallel group lacks" if len(lacking) == 1 else "model-parallel groups lack"
-        return f"{groups} rank {', '.join(str(rank) for ranks in lacking for rank in ranks)}"
+        missing_ranks = self.missing_ranks
+        groups = "a model-parallel group lacks" if len(missing_ranks) == 1 else "model-parallel groups lack"
+        return f"{groups} rank {', '.join(str(rank) for ranks in missing_ranks for rank in ranks)}"
 
     @property
-    def _is_one_completed_soon(self) -> bool:
+    def _is_replacement_expected(self) -> bool:
         """Whether all missing ranks of some incomplete group have joined the job, or are announced to come."""
-        return any(map(self._member.client.expected_ranks.issuperset, self.lacking))
+        return any(map(self._member.client.expected_ranks.issuperset, self.missing_ranks))
 
     def can_shrink(self, plan: RestorePlan) -> bool:
         """Return whether the complete model-parallel groups together hold all shards."""
@@ -94,15 +96,16 @@ class Vacancy(EnginePart):
         return not any(map(staying.isdisjoint, plan.holders))
 
     def report(self) -> dict[str, Any]:
-        """Return what the others need from this worker to decide whether to wait for a replacement.
+        """Return what the other workers need from this one to decide whether to wait for a replacement.
 
-        `waits_until`: the last step after which this worker comes to a place where new workers join.
+        "waits_until": the last step after which this worker's script still reaches a step boundary, where a replacement
+        can join.
         """
         loop = self._loop
         engine = self._engine
         has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
         if engine.shards.sharded_for and (
-            has_left_steps or engine.interruption.is_stranded or engine.unsharded_tensors.repeats
+            has_left_steps or engine.interruption.is_in_unrepeatable_code or engine.unsharded_tensors.repeats
         ):
             last_step = -1  # the script reaches no such place any more
         else:
@@ -111,7 +114,7 @@ class Vacancy(EnginePart):
             "waits_until": last_step,
             "is_ending": loop.status.is_ending,
             "has_trained": self._member.has_committed_step,
-            "awaits_new": self._is_one_completed_soon and not self._member.client.is_leaving,
+            "awaits_new": self._is_replacement_expected and not self._member.client.is_leaving,
         }
 
     @staticmethod
@@ -130,12 +133,12 @@ class Vacancy(EnginePart):
             return False
         can_shrink = self.can_shrink(self.plan)
         has_lost_node = not self._node_ids <= {peer.node_id for peer in self._member.client.newest_view.members}
-        is_coming = self._is_one_completed_soon or (has_lost_node and not can_shrink)  # nobody announces a new node
-        if why_over := self._loop.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
-            self._give_up(f"{self.reason}, and {why_over}", can_shrink=can_shrink)
+        is_coming = self._is_replacement_expected or (has_lost_node and not can_shrink)  # nobody announces a new node
+        if timeout_reason := self._loop.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
+            self._stop_waiting(f"{self.reason}, and {timeout_reason}", can_shrink=can_shrink)
         return True
 
-    def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
+    def _stop_waiting(self, why: str, *, can_shrink: bool) -> NoReturn:
         """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
         self._loop.waiting.end()
         if not can_shrink:

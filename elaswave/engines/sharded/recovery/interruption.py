@@ -1,63 +1,69 @@
 """Handles a failure at the place where it hits the script: within batches, elsewhere in a step, or outside of steps.
 
-That place decides when the `recovery` begins, and whether the script can go on afterwards.
+That place decides when the recovery begins, and whether the script can go on afterwards.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from elaswave.engines.sharded.component import SnapshotPart
+from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.errors import PeerLost
 from elaswave.script.assigned import assigned
 
 
-class Interruption(SnapshotPart):
+class Interruption(SnapshotComponent):
     """The place at which a failure has interrupted this worker's script, and the way from there into the recovery.
 
     Attributes:
         is_within_batches: this worker recovers within its loop over batches, and could go on with them.
         is_restored: the worker could not go on with its batches, and has recovered already when the abandoned step
             ends.
-        is_stranded: a worker has failed during code that can't be repeated.
-        needs_all_ranks: the script is in its share of an evaluation, or in a collective behind it.
+        is_in_unrepeatable_code: a worker has failed during code that can't be repeated.
+        needs_all_ranks: the script is in its share of an evaluation, or in a collective after it.
         script_error: the error that has ended the script in a step that a failure had interrupted.
     """
 
     is_within_batches = False
     is_restored = False
-    is_stranded = False
+    is_in_unrepeatable_code = False
     needs_all_ranks = False
     script_error = ""
 
     def note_failure(self) -> None:
-        """Note that a member has failed while the script computes, so that it can go on with invalid values.
+        """Record that a worker has failed, so that the script can run to the end of its step with invalid values.
 
-        Where nothing will be repeated (no step, batch or gather), the state is saved, and LaunchError is raised.
+        If the script is in code that won't be repeated (no step, batch or gather), the state is saved, and LaunchError
+        is raised.
         """
         engine = self._engine
         engine.has_lost_member = True
         if not (engine.abandon_step() or engine.rounds.all_batches or engine.unsharded_tensors.repeats):
-            self.is_stranded = True
+            self.is_in_unrepeatable_code = True
             self._loop.workers.recover()
 
     def recover_in_step(self) -> bool:
-        """Restore the shards to compute all batches of the step again; return false if the step is abandoned.
+        """Recover within the loop over a step's batches, and restart that loop; return false if that is impossible.
 
-        The step is abandoned if the script has changed its shards since the last step, as in a second pass; if it holds
-        further sharded tensors, which it may have made for this step; or if other workers have passed its batches.
-        It is also abandoned in the loop of a framework's script, which keeps what it has made of the interrupted batch;
-        and with model-parallel groups, which may have to wait between two steps.
+        The step is then abandoned: it runs to its end with invalid values, and is repeated. That happens in these
+        cases:
+
+        - The script has changed its shards since the last step, as in a second pass.
+        - The script holds further sharded tensors, which it may have made for this step.
+        - Other workers have passed the step's batches.
+        - The loop is a framework's, which keeps what it has made of the interrupted batch.
+        - The job has model-parallel groups, which may have to wait between two steps.
         """
         engine = self._engine
         loop = self._loop
-        if engine.script_grid.partners > 1:
+        if engine.script_grid.mp_size > 1:
             return not engine.abandon_step()
         engine.unsharded_weights.adopt_changes()
         state = self._shards.present_state()
-        awaits_main = self._member.client.newest_view.successor is not None  # a new main worker is to join this step
-        if awaits_main or loop.ranks.sharded.size:
+        # a new main worker is to join this step
+        awaits_new_main_worker = self._member.client.newest_view.successor is not None
+        if awaits_new_main_worker or loop.ranks.sharded.size:
             return not engine.abandon_step()
-        if self._shards.has_changed(state) or engine.unkept.find(state.tensors):
+        if self._shards.has_changed(state) or engine.unregistered.find(state.tensors):
             return not engine.abandon_step()
         assert loop.present_step is not None
         if loop.present_step._round_hooks is not None:  # a new worker would call those hooks alone
@@ -65,7 +71,9 @@ class Interruption(SnapshotPart):
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
         self.is_within_batches = True
         try:
-            with engine.swap.possible_in(loop.present_step if engine.swap.can_be_followed else None):
+            with engine.standby_swap.possible_in(
+                loop.present_step if engine.standby_swap.can_standby_catch_up else None
+            ):
                 loop.workers.recover(within_step=True)
         finally:
             self.is_within_batches = False
@@ -74,7 +82,7 @@ class Interruption(SnapshotPart):
             loop.rechecks.skip_drawn_checks(loop.present_step.number)
         return not loop.status.step_is_abandoned
 
-    def recover_behind_step(self) -> None:
+    def recover_after_step(self) -> None:
         """Restore the last committed state once the code of an abandoned step has run to its end.
 
         If the recovery took place within that step, the restored snapshot is only loaded again.
@@ -82,20 +90,19 @@ class Interruption(SnapshotPart):
         loop = self._loop
         loop.present_step = None
         if self.is_restored:
-            self._engine.installer.install_again()
+            self._engine.state_loader.reload_snapshot()
         else:
             loop.workers.recover()
         loop.status.step_is_abandoned = False
         self.is_restored = False
 
-    def has_spoiled_step(self) -> bool:
+    def has_invalidated_step(self) -> bool:
         """Return whether the script has computed with values that a failure made invalid, and recovery is still due."""
         if self._loop.present_step is None or self.is_restored or not self._member.views.is_recovered:
             return False
         try:
-            self._member.collective_backend.confirm(
-                self._loop.workers.group
-            )  # an aborted gather leaves arbitrary bytes
+            # an aborted gather leaves arbitrary bytes
+            self._member.collective_backend.confirm(self._loop.workers.group)
         except PeerLost:
             return True
         return self._engine.has_lost_member or self._loop.status.step_is_abandoned
@@ -107,7 +114,7 @@ class Interruption(SnapshotPart):
         After a failure within a step, that step is repeated. Outside of steps, all workers restart from the last step.
         """
         engine = self._engine
-        if engine.is_live and not self._loop.is_in_step and len(self._loop.workers.ids) < size:
-            engine.endings.restart_for_evaluation()
-        with assigned(self, needs_all_ranks=engine.is_live):
+        if engine.can_communicate and not self._loop.is_in_step and len(self._loop.workers.ids) < size:
+            engine.shutdown.restart_for_evaluation()
+        with assigned(self, needs_all_ranks=engine.can_communicate):
             yield

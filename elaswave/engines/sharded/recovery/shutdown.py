@@ -14,17 +14,17 @@ from contextlib import suppress
 from typing import NoReturn
 
 from elaswave.core.ending import error_after_saving
-from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.component import EngineComponent
 from elaswave.errors import LaunchError, PeerLost
 
 LACKS_SHARE = "a worker has failed with its share of an evaluation, outside of the steps of a sharded model"
 
 
-class Endings(EnginePart):
+class Shutdown(EngineComponent):
     """The ways to end or restart the job without losing a step. All workers take the same one together."""
 
     def save_before_end(self) -> None:
-        """Write the committed snapshot, also if checkpoints are off; all members call this."""
+        """Write the committed snapshot, also if checkpoints are off; all workers call this."""
         with suppress(PeerLost):
             self._loop.ranks.sharded.collect_before_end()
         self._loop.saver.write_last_step()
@@ -33,7 +33,7 @@ class Endings(EnginePart):
             self._loop.workers.group.barrier()  # no worker exits before all have written, as its exit ends the others
 
     def stop_with_error(self, why: str) -> NoReturn:
-        """Save as at a stop, also in the script's own way, and raise LaunchError. Collective.
+        """Save a checkpoint as for a requested stop, also the script's own, and raise LaunchError. Collective.
 
         The script must be between two steps, with complete groups; elsewhere, use `LoopEngine.save_and_end`.
         """
@@ -45,8 +45,8 @@ class Endings(EnginePart):
             self._loop.workers.agree()  # no worker exits before all have saved, as its exit ends the others
         raise error_after_saving(self._member, why, advice=engine.stop_advice or "")
 
-    def save_stranded(self) -> LaunchError:
-        """Save the last step, from which the script can't go on, and return the error; all members call this."""
+    def save_after_unrepeatable_code(self) -> LaunchError:
+        """Save the last step after a failure in code that can't be repeated, and return the error. Collective."""
         self.save_before_end()
         return LaunchError(
             "a worker has failed outside of the script's steps, where sharded tensors had changed, or the script "
@@ -60,7 +60,7 @@ class Endings(EnginePart):
         The restarted workers wait for `num_coming` replacements; if a model-parallel group is incomplete, for all that
         are expected. With `needs_all` they end unless all come. Raises LaunchError if a restart would lose a step.
         """
-        if self._engine.has_vacancy:
+        if self._engine.has_incomplete_group:
             num_coming = self._member.restart.num_coming
         self.save_before_end()
         error = LaunchError(f"{why}. {self._member.checkpoints.advice()}")

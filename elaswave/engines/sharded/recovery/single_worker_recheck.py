@@ -1,9 +1,9 @@
 """Checks a new worker by letting one worker recompute its batch, while the others only send their shards.
 
 A batch needs the shards of all workers. They could all compute one, but on CPUs they take cores and bandwidth from each
-other. So the checker names each block that it gathers, and the others have FSDP2 prepare their part of it.
+other. So the checker names each block that it gathers, and the others have FSDP2 prepare their shard of it.
 
-Anything else that the batch asks of them gets a worthless answer. Its gradients then differ, as they do if the batch
+Anything else that the batch asks of them gets a invalid answer. Its gradients then differ, as they do if the batch
 writes to shards. So a difference proves nothing here, and only makes all workers compute; see `Rechecks`.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.communicator.group import Group
-from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.component import EngineComponent
 from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.errors import PeerLost
 from elaswave.script.assigned import assigned
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class _Served(Exception):
+class _ShardSent(Exception):
     """Ends FSDP2's `unshard` before it keeps anything: this worker needs no unsharded weights."""
 
 
-class ServedCheck(EnginePart):
-    """The check of a batch by one worker, the checker, to which the other workers only serve their shards."""
+class SingleWorkerRecheck(EngineComponent):
+    """The recheck of a batch by one worker, the checker, to which the other workers only send their shards."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
         super().__init__(engine)
-        self._is_serving = False
-        engine.loop.rechecks.can_be_served = self._is_possible
+        self._is_sending_shard = False
+        engine.loop.rechecks.allows_single_checker = self._is_possible
 
     def _is_possible(self) -> bool:
-        """Return whether one worker can check a batch while the others only serve their shards.
+        """Return whether one worker can recompute a batch to verify it, while the others only send their shards.
 
         On devices that saves nothing, as each computes by itself. In a framework's batches, workers meet in more than
         gathers.
@@ -46,20 +46,22 @@ class ServedCheck(EnginePart):
         loop = self._loop
         has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
         # the script counts something, such as tokens, over all batches first
-        counts_first = loop.present_step is not None and loop.present_step._count_of is not None
-        has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
-        return not (engine.is_on_device or has_framework or counts_first or has_buckets or engine.grid.partners > 1)
+        counts_before_batches = loop.present_step is not None and loop.present_step._count_of is not None
+        has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.registered.units)
+        return not (
+            engine.is_on_device or has_framework or counts_before_batches or has_buckets or engine.grid.mp_size > 1
+        )
 
     @property
     def _is_checking(self) -> bool:
-        """Whether the present round of batches is a check that only one worker computes."""
+        """Whether the current round of batches is a check that only one worker computes."""
         engine = self._engine
         return engine.rounds.is_recheck and self._loop.status.is_computing and self._loop.rechecks.checker is not None
 
     @property
     def is_on(self) -> bool:
         """Whether such a check is under way, with this worker as the checker or as a sender of shards."""
-        return self._is_serving or (self._is_checking and self._loop.status.open_batch is not None)
+        return self._is_sending_shard or (self._is_checking and self._loop.status.open_batch is not None)
 
     def before_batches(self) -> None:
         """Send this worker's shards to the worker that recomputes a batch as a check, if any. Raises PeerLost.
@@ -72,64 +74,68 @@ class ServedCheck(EnginePart):
         group = self._loop.workers.group
         if (checker := rechecks.checker) is None or not rechecks.pending:
             return
-        for _, unit in engine.kept.units:
+        for _, unit in engine.registered.units:
             unit.wait_for_unshard()  # the script may have prefetched it
         if checker == group.rank:
             return
-        engine.kept.reshard()
+        engine.registered.reshard()
         shares_replica = group.rank in engine.grid.ranks_along("shards", checker)
-        while (number := states.broadcast(group, None, checker)) is not None:
+        while (unit_index := states.broadcast(group, None, checker)) is not None:
             if shares_replica:
-                self._serve(engine.kept.units[number][0])
+                self._send_shard(engine.registered.units[unit_index][0])
         rechecks.pending = []
 
-    def _serve(self, module: Any) -> None:
+    def _send_shard(self, module: Any) -> None:
         """Send this worker's shard of a module to the checker, by an `unshard` that `gather` then breaks off."""
-        with assigned(self, _is_serving=True), suppress(_Served):
+        with assigned(self, _is_sending_shard=True), suppress(_ShardSent):
             module.unshard()
 
-    def gather(self, module: Any, part: torch.Tensor, whole: torch.Tensor) -> bool:
+    def gather(self, module: Any, local_shard: torch.Tensor, output: torch.Tensor) -> bool:
         """Gather a module's weights to the checker alone, in place of an all-gather; return whether they are valid.
 
-        `part` is this worker's shard, and `whole` receives all. On a worker that serves, this raises _Served once its
-        shard is sent.
+        `local_shard` is this worker's shard, and `output` receives all. On any other worker than the checker, this
+        raises _ShardSent once its shard is sent.
         """
         engine = self._engine
-        if self._is_serving:
-            _gather_to_checker(engine.collectives.group_along("shards"), part, whole, is_checker=False)
-            raise _Served
-        if engine.is_live:
+        if self._is_sending_shard:
+            _gather_to_checker(engine.collectives.group_along("shards"), local_shard, output, is_checker=False)
+            raise _ShardSent
+        if engine.can_communicate:
             group = self._loop.workers.group
-            number = next(number for number, (other, _) in enumerate(engine.kept.units) if other is module)
+            unit_index = next(
+                unit_index for unit_index, (other, _) in enumerate(engine.registered.units) if other is module
+            )
             try:
-                states.broadcast(group, number, group.rank)
-                _gather_to_checker(engine.collectives.group_along("shards"), part, whole, is_checker=True)
+                states.broadcast(group, unit_index, group.rank)
+                _gather_to_checker(engine.collectives.group_along("shards"), local_shard, output, is_checker=True)
             except PeerLost:
                 engine.interruption.note_failure()
-        return engine.is_live
+        return engine.can_communicate
 
     def after_batch(self) -> None:
-        """Tell the workers that serve that the checker's batch is over, and free its gathered weights. Raises PeerLost.
+        """Tell the other workers that the checker needs no more shards, and free its gathered weights. Raises PeerLost.
 
         So all workers gather the same blocks from here on.
         """
         if self._is_checking:
             group = self._loop.workers.group
-            self._engine.kept.reshard()
+            self._engine.registered.reshard()
             states.broadcast(group, None, group.rank)
 
 
-def _gather_to_checker(shards: Group, part: torch.Tensor, whole: torch.Tensor, *, is_checker: bool) -> None:
+def _gather_to_checker(
+    shard_group: Group, local_shard: torch.Tensor, output: torch.Tensor, *, is_checker: bool
+) -> None:
     """Let the checker read the shards from the others' memory; where they don't allow that, all workers gather."""
-    with shards.exposing([part]) as others:
-        if others is None:
-            shards.all_gather(part, whole)
+    with shard_group.exposing([local_shard]) as peers:
+        if peers is None:
+            shard_group.all_gather(local_shard, output)
             return
         if not is_checker:
             return
-        for rank, row in enumerate(whole.view(shards.size, -1)):
-            if rank == shards.rank:
-                row.copy_(part)
+        for rank, target in enumerate(output.view(shard_group.size, -1)):
+            if rank == shard_group.rank:
+                target.copy_(local_shard)
             else:
-                ((address, _),) = others.tables[rank]
-                others.copy(rank, [(address, row.data_ptr(), row.nbytes)])
+                ((address, _),) = peers.tables[rank]
+                peers.copy(rank, [(address, target.data_ptr(), target.nbytes)])

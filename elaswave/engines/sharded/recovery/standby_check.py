@@ -4,54 +4,57 @@ That takes no further batch. After the first round of a pass, the exact gradient
 and all workers learn a digest of them. A standby that repeats the step computes the failed worker's batch. So the
 digest is the same again only if its gradients are, in every shard.
 
-As in `served_check`, a difference only makes all workers recompute another worker's batch; see `Rechecks`.
+As in `single_worker_recheck`, a difference only makes all workers recompute another worker's batch; see `Rechecks`.
 """
 
 from typing import TYPE_CHECKING
 
 from elaswave.communicator.reports import digest_sums
-from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.component import EngineComponent
 from elaswave.state.numerics.digests import combine
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class FirstRound(EnginePart):
+class StandbyCheck(EngineComponent):
     """Digests the sums after the first round of each pass, and compares them when a new worker repeats that pass."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
+        """Begin without digests; they are recorded anew in each step."""
         super().__init__(engine)
         self._step = 0
         # digests of the gradient sums in `_step`, by pass, number of workers and scales
-        self._digests = dict[tuple[int, ...], int]()
-        self._key: tuple[int, ...] | None = None  # the present pass's key, until its first round is digested
-        self._expected: int | None = None  # the digest from before a failure, which a new worker must reproduce
+        self._recorded_digests = dict[tuple[int, ...], int]()
+        self._pass_key: tuple[int, ...] | None = None  # the current pass's key, until its first round is digested
+        self._expected_digest: int | None = None  # the digest from before a failure, which a new worker must reproduce
 
     def before_batches(self) -> None:
-        """Decide whether to digest the gradient sums after each worker's first batch. Raises PeerLost.
+        """Decide whether to checksum the gradient sums after each worker's first batch. Raises PeerLost.
 
-        Without new workers, the digest is recorded. If a new worker repeats a step that has such a record, the digests
-        are compared, and it need not be checked with an extra batch.
+        Without new workers, the checksum is recorded. If a standby repeats a step that has such a record, the two
+        checksums are compared. That verifies the standby's hardware without an extra batch.
         """
         loop = self._loop
         rechecks = loop.rechecks
         step = loop.present_step
         assert step is not None
-        self._key = self._expected = None
+        self._pass_key = self._expected_digest = None
         if step.number != self._step:
             self._step = step.number
-            self._digests = {}
+            self._recorded_digests = {}
         if not self._can_check_standby:
             return
         key = step.passes, len(loop.workers.ids), *loop.gradients.open().exponents
         if not rechecks.referee.docket.newcomers_in(step.number):  # an unchecked worker's sums are no reference
-            self._key = key
+            self._pass_key = key
         elif rechecks.checker is not None and rechecks.pending:
-            recorded = {*loop.workers.gather("looks for earlier sums", self._digests.get(key))} - {None}
-            if len(recorded) == 1:
-                self._key = key
-                (self._expected,) = recorded
+            recorded_digests = {*loop.workers.gather("looks for earlier sums", self._recorded_digests.get(key))} - {
+                None
+            }
+            if len(recorded_digests) == 1:
+                self._pass_key = key
+                (self._expected_digest,) = recorded_digests
                 rechecks.rely_on_sums()
 
     @property
@@ -59,30 +62,36 @@ class FirstRound(EnginePart):
         """Whether a standby could repeat this step, and the sums would have all gradients of its first batch."""
         engine = self._engine
         loop = self._loop
-        if not (engine.swap.suits_job and engine.member.is_exact and loop.rechecks.referee.checks_newcomers):
+        if not (engine.standby_swap.suits_job and engine.member.is_exact and loop.rechecks.referee.checks_newcomers):
             return False
         all_have_batches = 1 < len(loop.workers.ids) <= len(loop.assignment.all_batches)
-        return all_have_batches and loop.rechecks.can_be_served() and loop.gradients.open().is_reduced
+        return all_have_batches and loop.rechecks.allows_single_checker() and loop.gradients.open().is_reduced
 
     def after_batch(self) -> None:
-        """Record or compare the digest of all shards' sums, if the first round has just ended. Raises PeerLost."""
+        """After each worker's first batch, checksum the gradient sums of all shards. Raises PeerLost.
+
+        The checksum is recorded; or, if a standby repeats the step, it is compared with the one from before the
+        failure.
+        """
         engine = self._engine
-        key = self._key
+        key = self._pass_key
         if key is None or engine.rounds.is_recheck or engine.gradients.is_first_of_two:
             return
-        self._key = None
+        self._pass_key = None
         sums = engine.gradients.sharded_sums
         assert sums is not None
         engine.confirm_results()
         sum_digests = sorted(sums.start_digests(engine.member.mesh.read).results().items())
         # Digests are linear, so errors in two shards or parameters could cancel in a plain sum.
-        own_digest = combine([hash((engine.kept.rank, engine.batch_weight() or 0.0, *sums.touched, *sum_digests))])
+        own_digest = combine(
+            [hash((engine.registered.rank, engine.batch_weight() or 0.0, *sums.touched, *sum_digests))]
+        )
         reports = self._loop.workers.exchange("has computed its first batch", sums=digest_sums([own_digest]))
         (digest,) = reports.summaries["sums"]
-        if self._expected is None:
-            self._digests[key] = digest
-        elif digest == self._expected:
+        if self._expected_digest is None:
+            self._recorded_digests[key] = digest
+        elif digest == self._expected_digest:
             self._loop.rechecks.confirm_sums()
 
     def after_batches(self) -> None:
-        self._key = None
+        self._pass_key = None

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.device import CPU
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.replacements import PATIENCE
-from elaswave.engines.sharded.component import EnginePart
+from elaswave.engines.sharded.component import EngineComponent
 from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.steps.step import Step
@@ -26,24 +26,26 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 SHARD_BYTES_MIN = 16 << 20  # smaller shards are resharded twice in less time than a replay takes
-ARRIVAL_S = 0.25  # a hot standby is a member by then
+ARRIVAL_S = 0.25  # a hot standby is a worker by then
 REPLAY_S = 0.5  # its replay may take so much longer than `PATIENCE` steps
 
 
-class Swap(EnginePart):
+class StandbySwap(EngineComponent):
     """Decides whether a standby joins the interrupted step, and brings it to where the survivors are.
 
     Attributes:
-        is_under_way: the step goes on with a new worker, which has still to come to its batches.
+        has_standby_joined: the step goes on with a new worker, which has still to come to its batches.
         has_communicated: the script has communicated in this step, outside of the batches.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
+        """Begin without a standby, which is a spare worker process that can take a failed worker's rank."""
         super().__init__(engine)
-        self.is_under_way = False
+        self.has_standby_joined = False
         self.has_communicated = False
-        self._agreements = 0  # the workers' count of votes when the step began
-        self._place_of_pass = list[tuple[CodeType, int]]()  # where the script has asked for the step's first batch
+        self._num_votes_at_step_start = 0  # the workers' count of votes when the step began
+        # where the script has asked for the step's first batch
+        self._batch_loop_call_stack = list[tuple[CodeType, int]]()
         self._step: Step | None = None  # during a recovery, the step that a standby could join
         self._last_waited_step = 0  # the last step in which the workers have waited for a standby
         self._was_too_slow = False  # a standby has missed its deadline, so none is waited for again
@@ -51,38 +53,38 @@ class Swap(EnginePart):
     # -- in every step -----------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Reset what tells whether a standby could catch up within this step; see `can_be_followed`."""
+        """Reset what tells whether a standby could catch up within this step; see `can_standby_catch_up`."""
         self.has_communicated = False
-        self._agreements = self._loop.workers.agreements
-        self._place_of_pass = []
+        self._num_votes_at_step_start = self._loop.workers.agreements
+        self._batch_loop_call_stack = []
 
     def before_batches(self) -> None:
-        """Note where the script asks for its batches; if a standby has joined this step, give it the script's values.
+        """Record where the script enters its batch loop. If a standby has joined this step, sync its variables.
 
-        It has run the step's first lines with the values of its replay, so what came of them must be corrected.
+        The standby has run the step's first lines with the values of its replay, so it gets the survivors' values here.
         """
         loop = self._loop
-        self._place_of_pass = self._place_of_pass or self._place_in_script()
-        if not self.is_under_way:
+        self._batch_loop_call_stack = self._batch_loop_call_stack or self._script_call_stack()
+        if not self.has_standby_joined:
             return
-        lacking = loop.workers.gather("comes to the batches of its step", loop.admission.lacks_values)
-        loop.admission.pass_values(lacking)
-        self._engine.share_unsharded(source=lacking.index(False), takes=loop.admission.lacks_values)
+        lacks_values_by_rank = loop.workers.gather("comes to the batches of its step", loop.admission.lacks_values)
+        loop.admission.pass_values(lacks_values_by_rank)
+        self._engine.broadcast_common_state(source=lacks_values_by_rank.index(False), loads=loop.admission.lacks_values)
         loop.gradients.is_determinism_checked = True
-        self.is_under_way = False
+        self.has_standby_joined = False
 
     @property
-    def can_be_followed(self) -> bool:
-        """Whether a new worker can come by itself from the step's start to where this one is, within the batches.
+    def can_standby_catch_up(self) -> bool:
+        """Whether a standby can run the script alone from the step's start to this worker's place in the batch loop.
 
         Lightning and Accelerate ask for further batches at a place that a new worker passes only after its first.
         """
         loop = self._loop
-        has_needed_others = self.has_communicated or loop.workers.agreements != self._agreements
+        has_communicated = self.has_communicated or loop.workers.agreements != self._num_votes_at_step_start
         may_have_branched = bool(loop.replay.numbers.noted) or not loop.replay.is_recorded
-        return not (has_needed_others or may_have_branched) and self._place_of_pass == self._place_in_script()
+        return not (has_communicated or may_have_branched) and self._batch_loop_call_stack == self._script_call_stack()
 
-    def _place_in_script(self) -> list[tuple[CodeType, int]]:
+    def _script_call_stack(self) -> list[tuple[CodeType, int]]:
         """Return the code and line of each frame on the stack that isn't elaswave's, to tell where the script is."""
         frames = self._loop.script.frames()
         return [
@@ -105,10 +107,10 @@ class Swap(EnginePart):
         """Whether standbys join the interrupted steps of a job like this; all workers find the same.
 
         On an accelerator they don't, as they have no model yet. Model-parallel groups wait between two steps; see
-        `vacancy`.
+        `incomplete_groups`.
         """
         shards = self._engine.shards
-        if self._member.device != CPU or self._engine.grid.partners > 1 or not shards.have_copies:
+        if self._member.device != CPU or self._engine.grid.mp_size > 1 or not shards.have_copies:
             return False
         return shards.committed().layout.size(0) >= SHARD_BYTES_MIN
 
@@ -134,10 +136,10 @@ class Swap(EnginePart):
     def snapshot_sizes(self) -> list[int]:
         """Return the sizes in bytes of the buffers that a standby is about to need: for the last step and the next."""
         snapshot = self._engine.shards.committed() if self._is_worthwhile else None
-        return 2 * [buffer_bytes(snapshot.leaves, snapshot.grid.shards)] if snapshot else []
+        return 2 * [buffer_bytes(snapshot.tensor_infos, snapshot.grid.shards)] if snapshot else []
 
     def admit_standbys(self) -> None:
-        """Wait until the new members have replayed the past steps, and admit them to the interrupted step.
+        """Wait until the new workers have replayed the past steps, and admit them to the interrupted step.
 
         This happens only if they replace all failed workers. All workers that have the state call it.
         """
@@ -147,8 +149,8 @@ class Swap(EnginePart):
         if size == len(loop.workers.ids):
             return
         has_main = member.entered_view.main in ("", *loop.workers.ids)
-        are_all_there = has_main and size == len(self._engine.shards.sharded_for)
-        if not all(gather_json(loop.workers.group, are_all_there and self._is_worthwhile)):
+        are_all_replaced = has_main and size == len(self._engine.shards.sharded_for)
+        if not all(gather_json(loop.workers.group, are_all_replaced and self._is_worthwhile)):
             return
         step = self._step
         assert step is not None
@@ -157,10 +159,10 @@ class Swap(EnginePart):
         self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
 
     def report(self) -> dict[str, bool]:
-        """Return this worker's report for `decide`.
+        """Return this worker's report for `decide`, which tells whether the interrupted step can continue.
 
-        `new`: it lacks the script's values. `within`: it is within the step's batches, or can come there. `leads`: a
-        standby may join its step.
+        "new": this worker has just joined, and lacks the script's variables. "within": it is in the step's batch loop,
+        or can come there. "leads": it allows a standby to join its step.
         """
         loop = self._loop
         is_new = loop.admission.lacks_values
@@ -172,15 +174,17 @@ class Swap(EnginePart):
         }
 
     def decide(self, reports: Sequence[Mapping[str, Any]]) -> bool:
-        """Return whether the interrupted step goes on: all members are within its batches, or can come there.
+        """Return whether the interrupted step goes on: all workers are within its batches, or can come there.
 
-        `reports` has each member's `report`. A new worker joins the step only if all survivors allow that ("leads").
+        `reports` has each worker's `report`. A new worker joins the step only if all survivors allow that ("leads").
         """
         survivors = [report for report in reports if not report["new"]]
         if not survivors:
             advice = self._member.checkpoints.advice()
             raise Unrecoverable(f"every worker that held the script's values is gone. {advice}")
-        are_all_within = all(report["within"] for report in reports)
-        has_new = len(survivors) < len(reports)
-        self.is_under_way = are_all_within and has_new and all(report["leads"] for report in survivors)
-        return self.is_under_way if has_new else are_all_within
+        are_all_in_batches = all(report["within"] for report in reports)
+        has_new_workers = len(survivors) < len(reports)
+        self.has_standby_joined = (
+            are_all_in_batches and has_new_workers and all(report["leads"] for report in survivors)
+        )
+        return self.has_standby_joined if has_new_workers else are_all_in_batches

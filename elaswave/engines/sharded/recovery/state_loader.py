@@ -1,4 +1,4 @@
-"""Loads a snapshot or a checkpoint into the script's objects, sharded for the present workers."""
+"""Loads a snapshot or a checkpoint into the script's objects, sharded for the current workers."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,61 +9,63 @@ import torch.distributed as dist
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.checkpoints import SHARD_READER
 from elaswave.engines.sharded.collectives.process_group import JobGroup
-from elaswave.engines.sharded.component import SnapshotPart
+from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.fsdp.default_group import make_group
-from elaswave.engines.sharded.fsdp.in_place import end_passes, reshard_units
+from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward, reshard_units
 from elaswave.engines.sharded.memory.resharding_check import Fit
-from elaswave.engines.sharded.recovery.shard_loading import filled, free_shards
+from elaswave.engines.sharded.recovery.shard_loading import free_shards, loadable_state
 from elaswave.engines.sharded.snapshots.flat_shards import LocalShards
 from elaswave.engines.sharded.snapshots.split_state import SplitState
 from elaswave.errors import ConfigError
 from elaswave.script.loop.checkpoints.state import load_state
-from elaswave.state.placeholders import ShardedLeaf, marked_leaves
+from elaswave.state.placeholders import ShardedTensorInfo, tensor_infos_in
 
 
-class Installer(SnapshotPart):
-    """The part of a recovery or a resume that changes the script's models and optimizers."""
+class StateLoader(SnapshotComponent):
+    """Changes the script's models and optimizers in a recovery or a resume."""
 
-    def install(self, unsharded: Any, old_state: SplitState) -> None:
-        """Reshard the script's objects for the present members, and load the committed shard into them.
+    def load_snapshot(self, common_state: Any, old_state: SplitState) -> None:
+        """Reshard the script's objects for the current workers, and load the committed shard into them.
 
         Args:
-            unsharded: the rest of the state to load, with placeholders for its sharded tensors.
+            common_state: the state dict to load, with placeholders for its sharded tensors.
             old_state: the state before the resharding; the script's aliases of its tensors follow to the new ones.
         """
         engine = self._engine
         group = self._loop.workers.group
         snapshot = self._shards.committed()
-        aliases = engine.unkept.aliases(old_state.tensors if old_state.leaves == snapshot.leaves else [])
-        shards_move = bool(self._shards.sharded_for) or not self.has_same_place
-        end_passes(engine.kept.units)
-        device = CPU if engine.headroom.fit is Fit.NOTHING else engine.kept.device
-        free_shards(engine.kept, [tensor for tensor, _ in aliases], device)
+        aliases = engine.unregistered.aliases(
+            old_state.tensors if old_state.tensor_infos == snapshot.tensor_infos else []
+        )
+        shards_move = bool(self._shards.sharded_for) or not self.has_same_rank_and_world_size
+        reset_forward_backward(engine.registered.units)
+        device = CPU if engine.memory_check.fit is Fit.NOTHING else engine.registered.device
+        free_shards(engine.registered, [tensor for tensor, _ in aliases], device)
         make_group(JobGroup(engine, group.rank, group.size), engine.models.meshes.first_name)
         engine.models.meshes.renew(engine.grid, group.rank)
-        reshard_units(engine.kept.units)
-        self.go_live()
-        unsharded = self._shards.frozen_weights.restore(snapshot.frozen, unsharded)
-        self._load(unsharded, snapshot.leaves, snapshot.shards[snapshot.own_part])
+        reshard_units(engine.registered.units)
+        self.finish_recovery()
+        common_state = self._shards.frozen_weights.restore(snapshot.frozen, common_state)
+        self._load(common_state, snapshot.tensor_infos, snapshot.shards[snapshot.own_shard_id])
         new_tensors = self._shards.present_state().tensors
-        engine.unkept.renew(aliases, new_tensors, shards_move=shards_move)
-        self._shards.note_live(new_tensors)
+        engine.unregistered.renew(aliases, new_tensors, shards_move=shards_move)
+        self._shards.record_tensor_versions(new_tensors)
 
-    def install_again(self) -> None:
+    def reload_snapshot(self) -> None:
         """Load the committed snapshot into the script's objects once more.
 
         The shards were restored within a step that was abandoned, and the rest of its code has changed them since.
         """
-        self.install(self._shards.committed().unsharded, self._shards.present_state())
+        self.load_snapshot(self._shards.committed().common_state, self._shards.present_state())
 
     @property
-    def has_same_place(self) -> bool:
+    def has_same_rank_and_world_size(self) -> bool:
         """Whether this worker has the rank and world size for which the script's tensors are sharded."""
         group = self._loop.workers.group
         return (dist.get_rank(), dist.get_world_size()) == (group.rank, group.size)
 
-    def go_live(self) -> None:
-        """Record that the script's tensors are sharded for the present members, and that the failure is over."""
+    def finish_recovery(self) -> None:
+        """Record that the script's tensors are sharded for the current workers, and clear the flags of the failure."""
         self._shards.sharded_for = self._loop.workers.ids
         self._loop.status.step_is_abandoned = False
         self._engine.has_lost_member = False
@@ -72,24 +74,29 @@ class Installer(SnapshotPart):
             is_checked=self._shards.committed().step > 0 and not self._loop.ranks.sharded.size
         )
 
-    def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
-        """Continue from a checkpoint, of any number of workers."""
+    def load_checkpoint(self, checkpoint_state: Mapping[str, Any]) -> None:
+        """Load this worker's shard from a checkpoint that any number of workers has written."""
         folder = self._member.checkpoints.origin
         grid = self._engine.grid
-        leaves = marked_leaves(stored)
+        tensor_infos = tensor_infos_in(checkpoint_state)
         assert folder is not None
-        if not leaves:
+        if not tensor_infos:
             why = "is of a model that wasn't sharded; resume it with that script, or load its weights: elaswave export"
             raise ConfigError("checkpoint.resume", str(folder), why)
-        own_part = grid.part_of(self._loop.workers.group.rank)
-        self._load(stored, leaves, stored[SHARD_READER](grid, own_part))
+        own_shard_id = grid.shard_id_of(self._loop.workers.group.rank)
+        self._load(checkpoint_state, tensor_infos, checkpoint_state[SHARD_READER](grid, own_shard_id))
 
-    def _load(self, unsharded: Mapping[str, Any], leaves: tuple[ShardedLeaf, ...], shard: torch.Tensor) -> None:
+    def _load(
+        self, common_state: Mapping[str, Any], tensor_infos: tuple[ShardedTensorInfo, ...], shard: torch.Tensor
+    ) -> None:
         """Put a state into the objects of the script.
 
-        `shard` has the bytes of its sharded tensors, which `leaves` describe, and `unsharded` has the rest.
+        `shard` has the bytes of its sharded tensors, which `tensor_infos` describe, and `common_state` has the rest.
         """
         rank = self._loop.workers.group.rank
         load_state(
-            self._loop, filled(self._engine.kept, unsharded, LocalShards(shard, leaves, self._engine.grid, rank))
+            self._loop,
+            loadable_state(
+                self._engine.registered, common_state, LocalShards(shard, tensor_infos, self._engine.grid, rank)
+            ),
         )

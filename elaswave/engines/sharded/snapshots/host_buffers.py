@@ -50,11 +50,13 @@ class _Buffer:
     """Reusable host memory for one flat shard, in a memory file that other workers of the node can map."""
 
     def __init__(self, device: torch.device) -> None:
+        """Create an empty memfd with a unique name; `resize` maps it, and pins it for `device`."""
         token = os.urandom(8).hex()
         self._file = Handle(os.getpid(), linux.memfd_create(f"{NAME}-{token}"), token)
         weakref.finalize(self, os.close, self._file.descriptor)
-        self._map = mapping_for(device)
-        self._user: Callable[[], object] = lambda: None  # a weak reference to the array that uses the buffer; none yet
+        self._mmap = mapping_for(device)
+        # a weak reference to the array that uses the buffer; none yet
+        self._array_ref: Callable[[], object] = lambda: None
         self.memory: mmap.mmap | bytes = b""
         self.handle: Handle | None = None
         self.address = 0
@@ -62,7 +64,7 @@ class _Buffer:
     @property
     def is_used(self) -> bool:
         """Whether a tensor uses the buffer, perhaps in a checkpoint's writer or a pending message."""
-        return self._user() is not None
+        return self._array_ref() is not None
 
     def resize(self, num_bytes: int) -> None:
         """Resize the buffer and map it again. Its file keeps the pages that it has."""
@@ -70,16 +72,16 @@ class _Buffer:
         try:
             os.ftruncate(self._file.descriptor, num_bytes)
         except OSError:  # `ulimit -f` limits files in memory, too
-            self.memory = self._map(-1, num_bytes)  # anonymous memory, which other workers can't map
+            self.memory = self._mmap(-1, num_bytes)  # anonymous memory, which other workers can't map
             self.handle = None
         else:
-            self.memory = self._map(self._file.descriptor, num_bytes)
+            self.memory = self._mmap(self._file.descriptor, num_bytes)
             self.handle = self._file
 
     def take(self, num_bytes: int) -> torch.Tensor:
         """Return the buffer's first bytes as a tensor; the buffer counts as used for as long as that memory is."""
         array = np.frombuffer(self.memory, np.uint8, num_bytes)
-        self._user = weakref.ref(array)
+        self._array_ref = weakref.ref(array)
         self.address = array.ctypes.data
         return torch.from_numpy(array)
 
@@ -94,26 +96,26 @@ class ShardMemory:
     def __init__(self, device: Callable[[], torch.device]) -> None:
         self._device = device
         self._buffers = list[_Buffer]()
-        self._preparation: threading.Thread | None = None
+        self._prefault_thread: threading.Thread | None = None
 
     def prepare(self, sizes: Sequence[int]) -> None:
-        """Get the pages for shards of these sizes in the background."""
+        """Allocate buffers of these sizes, and prefault their pages in a background thread."""
         shards = [self.empty(size, size) for size in sizes]
 
         def touch_all() -> None:
             while shards:
                 touch_pages(shards.pop())
 
-        self._preparation = threading.Thread(target=touch_all, name="elaswave-pages")
-        self._preparation.start()
+        self._prefault_thread = threading.Thread(target=touch_all, name="elaswave-pages")
+        self._prefault_thread.start()
 
     def empty(self, num_bytes: int, capacity: int) -> torch.Tensor:
         """Return an uninitialized flat shard of `num_bytes` in an unused buffer, or in a new one.
 
         `capacity`: the size of a new buffer, and the most that an older one may keep.
         """
-        if self._preparation is not None:
-            self._preparation.join()
+        if self._prefault_thread is not None:
+            self._prefault_thread.join()
         if not num_bytes:
             return torch.empty(0, dtype=torch.uint8)
         buffer = next((buffer for buffer in self._buffers if not buffer.is_used), None)

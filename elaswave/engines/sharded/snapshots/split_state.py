@@ -1,6 +1,6 @@
 """Splits a state into its sharded tensors and the rest, and joins them again.
 
-In a state, which is a nested value, a mark takes the place of each sharded tensor; every worker has the rest.
+In a state, which is a nested value, a placeholder takes the place of each sharded tensor; every worker has the rest.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -12,23 +12,23 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import CPU
-from elaswave.engines.sharded.fsdp.dtensors import Sharding, leaf_for, sharding_of
-from elaswave.engines.sharded.fsdp.held_tensors import memory_of
-from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of
+from elaswave.engines.sharded.fsdp.dtensors import Sharding, sharding_of, tensor_info_for
+from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
+from elaswave.engines.sharded.fsdp.in_place import dtensor_for, dtensor_specs_of
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Degrees, Grid
 from elaswave.engines.sharded.snapshots.flat_shards import LocalShards
 from elaswave.engines.sharded.snapshots.frozen_weights import FROZEN
 from elaswave.state import state_copies
-from elaswave.state.placeholders import ShardedLeaf, replace_marks
+from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders
 
 
 class SplitState(NamedTuple):
-    """The state of a loop: `unsharded` has marks in place of the sharded `tensors`, which `leaves` describe."""
+    """A state dict: `common_state` has placeholders for the sharded `tensors`, which `tensor_infos` describe."""
 
-    unsharded: Any
+    common_state: Any
     tensors: list[DTensor]
-    leaves: tuple[ShardedLeaf, ...]
+    tensor_infos: tuple[ShardedTensorInfo, ...]
 
     @property
     def device(self) -> torch.device:
@@ -38,45 +38,51 @@ class SplitState(NamedTuple):
 
 
 @lru_cache(maxsize=1 << 15)
-def _leaf_and_mark(sharding: Sharding, degrees: Degrees, number: int) -> tuple[ShardedLeaf, Any]:
-    """Return the description of a sharded tensor, and its placeholder as tensor `number` of a state."""
-    leaf = leaf_for(sharding, degrees)
-    return leaf, leaf.mark(number)
+def _info_and_placeholder(sharding: Sharding, degrees: Degrees, index: int) -> tuple[ShardedTensorInfo, Any]:
+    """Return the description of a sharded tensor, and its placeholder as tensor `index` of a state."""
+    tensor_info = tensor_info_for(sharding, degrees)
+    return tensor_info, tensor_info.placeholder(index)
 
 
 def split_state(state: Any, degrees: Degrees, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
-    """Return a copy of a state with a placeholder (mark) for each sharded tensor, and these tensors in order.
+    """Return a copy of a state dict with a placeholder for each DTensor, and these DTensors in order.
 
     Plain tensors are cloned. `frozen` has the numbers of the parameters that are read from their files, keyed by
-    `memory_of`; these get a placeholder, but are left out of the tensors.
+    `storage_key_of`; these get a placeholder, but are left out of the tensors.
     """
     tensors = list[DTensor]()
-    leaves = list[ShardedLeaf]()
+    tensor_infos = list[ShardedTensorInfo]()
 
-    def marks_of(sharded: list[DTensor]) -> Iterable[Any]:
-        numbers = count(len(tensors))
-        new_leaves, marks = zip(*map(_leaf_and_mark, map(sharding_of, sharded), repeat(degrees), numbers), strict=True)
+    def placeholders_for(sharded: list[DTensor]) -> Iterable[Any]:
+        indices = count(len(tensors))
+        new_infos, placeholders = zip(
+            *map(_info_and_placeholder, map(sharding_of, sharded), repeat(degrees), indices), strict=True
+        )
         tensors.extend(sharded)
-        leaves.extend(new_leaves)
-        return marks
+        tensor_infos.extend(new_infos)
+        return placeholders
 
-    def of_sharded(sharded: list[DTensor]) -> Iterable[Any]:
+    def replace_sharded(sharded: list[DTensor]) -> Iterable[Any]:
         if not frozen:
-            return marks_of(sharded)
-        numbers = [*map(frozen.get, map(memory_of, sharded))]
-        of_frozen = [(FROZEN, number) for number in numbers if number is not None]
-        return state_copies.map_either([number is None for number in numbers], sharded, marks_of, lambda _: of_frozen)
+            return placeholders_for(sharded)
+        indices = [*map(frozen.get, map(storage_key_of, sharded))]
+        frozen_placeholders = [(FROZEN, index) for index in indices if index is not None]
+        return state_copies.map_either(
+            [index is None for index in indices], sharded, placeholders_for, lambda _: frozen_placeholders
+        )
 
-    def of_all(some: list[torch.Tensor]) -> Iterable[Any]:
-        return state_copies.map_either(map(isinstance, some, repeat(DTensor)), some, of_sharded, state_copies.clones_of)
+    def replace_any(batch: list[torch.Tensor]) -> Iterable[Any]:
+        return state_copies.map_either(
+            map(isinstance, batch, repeat(DTensor)), batch, replace_sharded, state_copies.clones_of
+        )
 
-    unsharded = state_copies.replace_tensors(state, of_all)
-    return SplitState(unsharded, tensors, tuple(leaves))
+    common_state = state_copies.replace_tensors(state, replace_any)
+    return SplitState(common_state, tensors, tuple(tensor_infos))
 
 
 def with_shard(
-    unsharded: Any,
-    leaves: Sequence[ShardedLeaf],
+    common_state: Any,
+    tensor_infos: Sequence[ShardedTensorInfo],
     shard: torch.Tensor,
     units: Sequence[tuple[Any, Unit]],
     grid: Grid,
@@ -88,6 +94,9 @@ def with_shard(
     """
     _, first_unit = units[0]
     device = first_unit.fsdp_params[0].sharded_param.device
-    kinds = kinds_of(units)
-    local_shards = LocalShards(shard, leaves, grid, rank)
-    return replace_marks(unsharded, lambda number, leaf: dtensor_for(local_shards.copy_on(device, number), leaf, kinds))
+    dtensor_specs = dtensor_specs_of(units)
+    local_shards = LocalShards(shard, tensor_infos, grid, rank)
+    return replace_placeholders(
+        common_state,
+        lambda index, tensor_info: dtensor_for(local_shards.copy_on(device, index), tensor_info, dtensor_specs),
+    )

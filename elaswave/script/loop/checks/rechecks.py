@@ -67,8 +67,8 @@ class Rechecks:
     Attributes:
         pending: the rechecks that this worker has still to compute before its own batches.
         num_compared: the number of batches of the present step whose results were compared.
-        can_be_served: returns whether one worker can compute a batch of a sharded model while the others only send
-            their shards.
+        allows_single_checker: returns whether one worker can compute a batch of a sharded model while the others only
+            send their shards.
         checker: the index of that worker, if the present pass has such a check.
         is_hurried: the present step is offered again after a failure, as all workers know.
     """
@@ -78,7 +78,7 @@ class Rechecks:
         self.referee = Referee(loop.member)
         self.pending: list[Recheck] = []
         self.num_compared = 0
-        self.can_be_served: Callable[[], bool] = lambda: False
+        self.allows_single_checker: Callable[[], bool] = lambda: False
         self.checker: int | None = None
         self.is_hurried = False
         self._checks = NO_CHECKS
@@ -145,7 +145,7 @@ class Rechecks:
         has_whole_ranks = loop.ranks.are_real and loop.ranks.whole
         if step in docket.forced_steps or is_drawn(loop.cursor.seed, step, chance) or has_whole_ranks:
             return None
-        if not (loop.engine.computes_alone or self.can_be_served()):
+        if not (loop.engine.computes_alone or self.allows_single_checker()):
             return None
         ids = loop.workers.ids
         first = ids.index(loop.workers.own_id) - loop.assignment.turn

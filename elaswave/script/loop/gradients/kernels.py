@@ -13,7 +13,7 @@ from elaswave.script.loop.gradients.saved_scales import take_attention
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.state.numerics import attention, overrides
-from elaswave.state.numerics.attention_overhead import CallCounter, describe_price
+from elaswave.state.numerics.attention_overhead import CallCounter, describe_overhead
 from elaswave.state.numerics.exemptions import exemptions
 from elaswave.state.numerics.threads import is_strictness_ours
 
@@ -146,7 +146,7 @@ class Kernels:
     def _tell_price(self, counter: CallCounter, step_s: float) -> None:
         """Warn of the time that deterministic kernels add to a step of `step_s` seconds, if that is worth telling."""
         with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
-            if line := describe_price(counter.price(), step_s, attention.missing_package(self._member.device)):
+            if line := describe_overhead(counter.overhead(), step_s, attention.missing_package(self._member.device)):
                 worker_log.warning(line)
 
     # -- operations without a deterministic kernel -------------------------------------------------------------------

@@ -194,7 +194,7 @@ class Boundaries:
         loop = self._loop
 
         def decide(are_new_members_ready: bool) -> bool:
-            must_wait = self._awaits_main or loop.engine.has_vacancy
+            must_wait = self._awaits_main or loop.engine.has_incomplete_group
             return self._change_members(are_new_members_ready) if must_wait else loop.engine.agree()
 
         self.is_one_ahead = not loop.epochs.ends_with_data  # a new worker must know that the loop is over

@@ -213,7 +213,7 @@ class Ranks:
         workers = self._loop.workers
         group = workers.group
         device = self._loop.member.device
-        groups = self._loop.engine.carried_groups()
+        groups = self._loop.engine.backend_groups()
 
         def on_device(own_bytes: torch.Tensor, all_bytes: torch.Tensor, spans: Spans) -> None:
             workers.collective_backend.order(

@@ -3,29 +3,29 @@
 import pytest
 
 from elaswave.engines.sharded.gradients.sharded_sums import axes_with_direct_sends
-from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
+from elaswave.engines.sharded.grid import ALL, BASE_AXES, Grid, fit_grid, have_complete_groups
 
 
 def test_a_dimension_of_a_mesh_tells_what_it_stands_for():
-    grid = Grid(replicas=2, shards=3, partners=2)
-    assert {axes: grid.axes_of(*grid.stride(axes)) for axes in ALONG} == {axes: axes for axes in ALONG}
+    grid = Grid(replicas=2, shards=3, mp_size=2)
+    assert {axes: grid.axes_of(*grid.stride(axes)) for axes in BASE_AXES} == {axes: axes for axes in BASE_AXES}
     assert grid.axes_of(3, 4) == ""
     assert grid.ranks_along("partners", 7) == (6, 7)
     assert grid.ranks_along("shards", 7) == (7, 9, 11)
     assert grid.ranks_along("replicas shards", 7) == (1, 3, 5, 7, 9, 11)
     assert grid.ranks_along(ALL, 7) == tuple(range(12))
-    assert [grid.part_of(rank) for rank in grid.ranks_along("replicas", 7)] == [1, 1]
+    assert [grid.shard_id_of(rank) for rank in grid.ranks_along("replicas", 7)] == [1, 1]
 
 
 @pytest.mark.parametrize("grid", [Grid(2, 3, 4), Grid(2, 1, 3), Grid(1, 2, 3), Grid(3, 2, 1)])
 def test_a_stride_describes_the_ranks_along_its_axes(grid):
-    for axes in ALONG:
+    for axes in BASE_AXES:
         size, distance = grid.stride(axes)
         assert tuple(range(0, size * distance, distance)) == grid.ranks_along(axes, 0)
 
 
 def test_a_dimension_of_one_worker_has_the_stride_that_torch_gives_it():
-    assert Grid(replicas=2, shards=3, partners=1).stride("partners") == (1, 1)
+    assert Grid(replicas=2, shards=3, mp_size=1).stride("partners") == (1, 1)
 
 
 def test_all_remaining_workers_compute_and_none_has_a_larger_part_if_possible():
@@ -33,12 +33,12 @@ def test_all_remaining_workers_compute_and_none_has_a_larger_part_if_possible():
     found = [fit_grid(wanted, workers) for workers in (64, 63, 61, 7)]
     assert [(one.replicas, one.shards) for one in found] == [(8, 8), (7, 9), (1, 61), (1, 7)]
     assert fit_grid(Grid(shards=4), 8) == Grid(shards=8)
-    assert fit_grid(Grid(shards=4, partners=2), 6) == Grid(shards=3, partners=2)
+    assert fit_grid(Grid(shards=4, mp_size=2), 6) == Grid(shards=3, mp_size=2)
 
 
-def test_workers_without_their_partners_are_told():
-    assert have_partners([0, 1, 2, 5, 4], 2) == [True, True, False, True, True]
-    assert have_partners([0, 3], 1) == [True, True]
+def test_workers_of_incomplete_model_parallel_groups_are_found():
+    assert have_complete_groups([0, 1, 2, 5, 4], 2) == [True, True, False, True, True]
+    assert have_complete_groups([0, 3], 1) == [True, True]
 
 
 @pytest.mark.parametrize(

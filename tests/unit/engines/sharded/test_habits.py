@@ -69,7 +69,7 @@ def test_what_one_batch_can_not_do_is_refused(habit, match):
         train(job, model, optimizer, in_batch=lambda: habit(model))
 
 
-def test_a_penalty_on_the_rows_is_refused():
+def test_a_penalty_on_the_local_shards_is_refused():
     with refused("compute that in forward") as job:
         model, optimizer = make()
         job.keep(model, optimizer)
@@ -122,7 +122,7 @@ def test_the_state_of_fsdp_is_none_of_the_values_of_the_script(job):
     assert not [kind for kind in holders if issubclass(kind, (FSDPParamGroup, AllGather, ReduceScatter))]
 
 
-def test_an_average_that_is_not_kept_is_refused_in_the_second_step():
+def test_an_average_that_is_not_registered_is_refused_in_the_second_step():
     with refused(r"shape \(5, 9\).* give that to job\.keep") as job:
         model, optimizer = make()
         average = model.weight.detach().clone()
@@ -142,7 +142,7 @@ def test_one_that_begins_later_is_named_but_ends_no_training(job, capsys):
     assert float((model.weight.detach() - start).norm()) > 0
 
 
-def test_norms_and_sums_are_those_of_whole_tensors(job):
+def test_norms_and_sums_are_those_of_unsharded_tensors(job):
     model, optimizer = make()
     train(job, model, optimizer)
     weight = model.weight.detach()
@@ -160,18 +160,18 @@ def test_norms_and_sums_are_those_of_whole_tensors(job):
         torch.testing.assert_close(compute(weight).full_tensor(), expected, equal_nan=True)
 
 
-def test_an_optimizer_that_torch_has_saved_whole_is_loaded_again(job):
+def test_an_optimizer_that_torch_has_saved_unsharded_is_loaded_again(job):
     model, optimizer = make()
     train(job, model, optimizer)
-    whole = StateDictOptions(full_state_dict=True)
-    saved, fresh = get_optimizer_state_dict(model, optimizer, options=whole), torch.optim.AdamW(model.parameters())
+    unsharded = StateDictOptions(full_state_dict=True)
+    saved, fresh = get_optimizer_state_dict(model, optimizer, options=unsharded), torch.optim.AdamW(model.parameters())
     job.keep(fresh)
     model.zero_grad()
-    set_optimizer_state_dict(model, fresh, saved, options=whole)
+    set_optimizer_state_dict(model, fresh, saved, options=unsharded)
     assert torch.equal(fresh.state[model.bias]["exp_avg"].full_tensor(), saved["state"]["bias"]["exp_avg"])
 
 
-def test_a_gathered_parameter_is_whole_and_takes_no_gradient():
+def test_a_gathered_parameter_is_unsharded_and_takes_no_gradient():
     with refused("would lose the gradient of a gathered parameter") as job:
         model, optimizer = make()
 

@@ -1,4 +1,4 @@
-"""A model of FSDP2 is cut anew in place, for any number of workers; the others are pretended."""
+"""A model of FSDP2 is resharded in place, for any number of workers; the others are pretended."""
 
 from functools import partial
 from operator import call
@@ -16,12 +16,12 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from elaswave.engines.sharded import torch_patches
-from elaswave.engines.sharded.collectives.fsdp_collectives import Reduce
+from elaswave.engines.sharded.collectives.fsdp_collectives import FSDPReduceScatter
 from elaswave.engines.sharded.collectives.process_group import JobGroup
 from elaswave.engines.sharded.fsdp.default_group import leave_group, make_group
-from elaswave.engines.sharded.fsdp.dtensors import gradient_of, rows_of
-from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of, reshard_units
-from elaswave.engines.sharded.fsdp.meshes import Meshes, find_unkept_and_meshes, grid_of
+from elaswave.engines.sharded.fsdp.dtensors import gradient_of, shard_rows
+from elaswave.engines.sharded.fsdp.in_place import dtensor_for, dtensor_specs_of, reshard_units
+from elaswave.engines.sharded.fsdp.meshes import Meshes, find_unregistered_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import pack_gradients_unwidened, replace_collectives, skip_gathers
 from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.grid import Grid
@@ -29,7 +29,7 @@ from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
 from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.to_main import gather_to_main
 from elaswave.script.replay.shortcuts import give_zero_gradients, give_zero_moments
-from elaswave.state.placeholders import ShardedLeaf
+from elaswave.state.placeholders import ShardedTensorInfo
 
 PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}
@@ -47,13 +47,13 @@ class Engine(SimpleNamespace):
 ENGINES = []
 
 
-def join(rank: int, size: int, partners: int = 1) -> None:
+def join(rank: int, size: int, mp_size: int = 1) -> None:
     status = SimpleNamespace(is_computing=False, has_asked_for_main=False)
     loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), status=status)
-    grid = Grid(shards=size // partners, partners=partners)
-    parts = {"ahead": SimpleNamespace(must_wait=False), "unsharded_tensors": SimpleNamespace(writes=False)}
-    collectives = SimpleNamespace(check_not_ended=lambda what: None)
-    ENGINES.append(Engine(loop=loop, grid=grid, **parts, is_live=False, has_begun=True, collectives=collectives))
+    grid = Grid(shards=size // mp_size, mp_size=mp_size)
+    parts = {"snapshot_overlap": SimpleNamespace(must_wait=False), "unsharded_tensors": SimpleNamespace(writes=False)}
+    parts["collectives"] = SimpleNamespace(check_not_ended=lambda what: None)
+    ENGINES.append(Engine(loop=loop, grid=grid, **parts, can_communicate=False, has_begun=True))
     make_group(JobGroup(ENGINES[-1], rank, size))
 
 
@@ -77,17 +77,17 @@ class Known(AllGather):
         parts = []
         for rank in range(group.size()):
             for one in self._unit.fsdp_params:
-                whole = self._weights[id(one)]
-                rows = rows_of(len(whole), group.size(), rank)
+                unsharded = self._weights[id(one)]
+                rows = shard_rows(len(unsharded), group.size(), rank)
                 padded = torch.zeros(one.padded_sharded_param_size)
-                padded[: len(rows)] = whole[rows.start : rows.stop]
+                padded[: len(rows)] = unsharded[rows.start : rows.stop]
                 parts.append(padded.view(-1))
         found = torch.cat(parts)
         assert torch.equal(found.view(group.size(), -1)[group.rank()], input_tensor)
         output_tensor.copy_(found)
 
 
-def test_a_worthless_batch_runs_all_hooks_but_neither_gathers_nor_packs():
+def test_a_discarded_batch_runs_all_hooks_but_neither_gathers_nor_packs():
     join(1, 2)
     model = nn.Linear(3, 4, bias=False)
     weights = model.weight.detach()[2:].repeat(2, 1)
@@ -95,8 +95,9 @@ def test_a_worthless_batch_runs_all_hooks_but_neither_gathers_nor_packs():
     ((_, unit),) = units_of([model])
     gather = Mock(return_value=None, allocate=torch.zeros)
     add = Mock(return_value=False)
-    reduce = Reduce(unit, add, Mock(BlockBuffers, empty=lambda size, *_: torch.full((size,), 7.0)), lambda: True)
-    replace_collectives(unit, gather, reduce, reduce.alone)
+    buffers = Mock(BlockBuffers, empty=lambda size, *_: torch.full((size,), 7.0))
+    reduce = FSDPReduceScatter(unit, add, buffers, lambda: True)
+    replace_collectives(unit, gather, reduce, reduce.after_reduction)
     model.unshard()
     model.reshard()
     skip_gathers(unit, lambda: True)
@@ -126,27 +127,27 @@ def test_a_replay_gives_adam_the_state_that_its_step_would(kind):
 def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
     join(1, 4)
     model = nn.Sequential(nn.Linear(5, 7), nn.Linear(7, 3, bias=False), nn.LayerNorm(3))
-    x, whole = torch.randn(2, 5), [one.detach().clone() for one in model.parameters()]
+    x, unsharded = torch.randn(2, 5), [one.detach().clone() for one in model.parameters()]
     expected = model(x)
     fully_shard(model[0])
     fully_shard(model)
     ((_, first), (_, second)) = units = units_of([model])
     parts = [*second.fsdp_params, *first.fsdp_params]
-    weights = {id(one): value for one, value in zip(parts, whole, strict=True)}
+    weights = {id(one): value for one, value in zip(parts, unsharded, strict=True)}
     for module, unit in units:
         module.set_custom_all_gather(Known(unit, weights))
     optimizer, before, gathered = torch.optim.SGD(model.parameters()), [*model.parameters()], None
     meshes = Meshes()
-    meshes.learn(find_unkept_and_meshes(units)[1], units, grid_of(units))
+    meshes.learn(find_unregistered_and_meshes(units)[1], units, grid_of(units))
     for rank, size in ((1, 4), (2, 3), (0, 1), (4, 5), (1, 4)):
         join(rank, size)
         meshes.renew(Grid(shards=size), rank)
         reshard_units(units)
-        kinds = kinds_of(units)
+        kinds = dtensor_specs_of(units)
         for one in parts:
-            rows = rows_of(one._orig_size[0], size, rank)
+            rows = shard_rows(one._orig_size[0], size, rank)
             own = dtensor_for(
-                weights[id(one)][rows.start : rows.stop], ShardedLeaf(one._orig_size, torch.float32), kinds
+                weights[id(one)][rows.start : rows.stop], ShardedTensorInfo(one._orig_size, torch.float32), kinds
             )
             with torch.no_grad():
                 one.sharded_param.copy_(own)
@@ -200,7 +201,7 @@ def test_gradients_are_reduced_unwidened_only_where_that_changes_no_value():
         assert ((unit._reduce_dtype or default) is torch.bfloat16) is is_unwidened, options
 
 
-def test_what_can_not_be_cut_anew_is_refused_by_name():
+def test_what_can_not_be_resharded_is_refused_by_name():
     join(0, 4)
     columns, number = nn.Linear(4, 4), nn.Linear(4, 4)
     fully_shard(columns, shard_placement_fn=lambda one: torch.distributed.tensor.Shard(one.ndim - 1))
@@ -216,8 +217,8 @@ def test_what_can_not_be_cut_anew_is_refused_by_name():
         units_of([wide])
 
 
-def test_a_layer_that_partners_can_not_divide_is_named():
-    join(0, 2, partners=2)
+def test_a_layer_that_tensor_parallelism_can_not_split_is_named():
+    join(0, 2, mp_size=2)
     mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))
     model = nn.ModuleDict({"head": nn.Linear(4, 7, bias=False)})
     parallelize_module(model, mesh["tp"], {"head": ColwiseParallel()}, src_data_rank=None)
@@ -227,9 +228,9 @@ def test_a_layer_that_partners_can_not_divide_is_named():
 
 
 @pytest.mark.parametrize("rank", range(4))
-def test_a_truncated_normal_draws_as_for_the_whole_parameter(rank):
+def test_a_truncated_normal_draws_as_for_the_unsharded_parameter(rank):
     join(rank, 4)
-    torch_patches.draw_as_one()
+    torch_patches.patch_random_init()
     weights = torch.empty(4, 3), fully_shard(nn.Linear(3, 4)).weight
     next_draws = set()
     for weight in weights:
@@ -241,7 +242,7 @@ def test_a_truncated_normal_draws_as_for_the_whole_parameter(rank):
 
 
 @pytest.mark.parametrize("shape", [(4,), (2, 2)])
-def test_for_a_file_each_row_travels_once_and_rounded(shape):
+def test_for_a_file_each_local_shard_is_sent_once_and_rounded(shape):
     """Five rows leave the last of four workers without any."""
     expected, sent = torch.randn(5, 3), {}
 
@@ -258,8 +259,8 @@ def test_for_a_file_each_row_travels_once_and_rounded(shape):
         engine = Mock(collectives=Mock(communicate=call), unsharded_tensors=Mock(gather=call))
         group = Mock(rank=rank, shift=partial(shift, rank), mesh=Mock(read=list))
         engine.loop.workers = Mock(ids="abcd", is_first=rank == 0, group=group)
-        whole = gather_to_main(engine, tensor, torch.bfloat16)
-        assert (whole is None) == (rank > 0)
+        unsharded = gather_to_main(engine, tensor, torch.bfloat16)
+        assert (unsharded is None) == (rank > 0)
         dist.destroy_process_group()
-    assert torch.equal(whole, expected.bfloat16())
-    assert sum(rows.nbytes for rows in sent.values()) == whole[len(tensor.to_local()) :].nbytes
+    assert torch.equal(unsharded, expected.bfloat16())
+    assert sum(rows.nbytes for rows in sent.values()) == unsharded[len(tensor.to_local()) :].nbytes

@@ -2,7 +2,7 @@
 
 import torch
 
-from elaswave.state.numerics.digests import first_difference, impression
+from elaswave.state.numerics.digests import fingerprint, first_difference
 
 SIZES = (1000, 3, 0, 70)
 
@@ -13,7 +13,7 @@ def units(seed: int) -> list[torch.Tensor]:
 
 
 def told(made: list[torch.Tensor]) -> list[int]:
-    return [word for unit in made for word in impression(unit)]
+    return [word for unit in made for word in fingerprint(unit)]
 
 
 def test_the_first_unit_with_other_values_is_found() -> None:

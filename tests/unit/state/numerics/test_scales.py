@@ -20,7 +20,7 @@ from elaswave.state.numerics.scales import (
     SMALL_BITS,
     SMALLEST,
     STEPS_PER_CHANGE,
-    Scaled,
+    FixedPointScales,
     Scales,
     bound_of,
     compact_limits,
@@ -166,7 +166,7 @@ def test_small_gradients_get_room_on_both_sides():
 # -- for a loop of one's own -----------------------------------------------------------------------------------
 
 
-class LoopScales(Scaled):
+class LoopScales(FixedPointScales):
     """Of a single parameter."""
 
     def __init__(self, num_batches: int = 8, *, is_compact: bool = False) -> None:

@@ -10,7 +10,7 @@ from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.memory.estimates import PEER_BYTES
 from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
 from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
-from elaswave.state.placeholders import ShardedLeaf
+from elaswave.state.placeholders import ShardedTensorInfo
 
 SMALL = JobSize(model_parameters=1e9, deterministic_flops=494e12, python_calls=1e12)
 
@@ -107,14 +107,14 @@ def test_a_single_worker_receives_nothing():
 )
 def test_a_model_parallel_job_has_the_snapshots_that_the_engine_would_make(workers, tp, ep):
     """Experts aren't split, so buffers for seven groups in place of eight hold three in place of two."""
-    dense = ShardedLeaf((16 * 7 * 9 * 64, 1000), torch.float32, tp, 0 if tp > 1 else None)
-    experts = ShardedLeaf((128, 1000, 1000), torch.float32, ep, 0)
+    dense = ShardedTensorInfo((16 * 7 * 9 * 64, 1000), torch.float32, tp, 0 if tp > 1 else None)
+    experts = ShardedTensorInfo((128, 1000, 1000), torch.float32, ep, 0)
     sizes = {"model_parameters": 16 * 7 * 9 * 64e3 + 128e6 * (ep > 1), "expert_parameters": 128e6 * (ep > 1)}
     job = JobSize(workers=workers, tp=tp, ep=ep, **sizes)
     grid = fit_grid(Grid.of_one_group(tp, 1, ep), workers)
     routes = copy_routes(tuple(str(rank // 8) for rank in range(workers)), job.copies, grid)
     num_copies = sum(holder == 0 and owner >= 8 for owner, holder in routes)
-    of_weights = buffer_bytes((dense, experts) if ep > 1 else (dense,), grid.shards, grid.partners)
+    of_weights = buffer_bytes((dense, experts) if ep > 1 else (dense,), grid.shards, grid.mp_size)
     assert sharded(job, nccl=True).host_bytes == pytest.approx(2 * (1 + num_copies) * 3 * of_weights, rel=1e-3)
 
 

@@ -18,20 +18,20 @@ MODEL = ModelSize(state_bytes=96 * GB, trained_elements=8 * GB, block_elements=G
 """On 8 devices it takes at least 20 GB with exact sums, and 16 with compact ones."""
 
 
-def on_devices(capacity, model=MODEL, shards=8, numerics=Numerics.EXACT, *, may_narrow=False, is_resumed=False):
-    return judge_devices(model, shards, numerics, capacity, may_narrow=may_narrow, is_resumed=is_resumed)
+def on_devices(capacity, model=MODEL, shards=8, numerics=Numerics.EXACT, *, may_use_compact=False, is_resumed=False):
+    return judge_devices(model, shards, numerics, capacity, may_use_compact=may_use_compact, is_resumed=is_resumed)
 
 
 @pytest.mark.parametrize(
     ("capacity_gb", "options", "outcome", "said"),
     [
-        (23, {"may_narrow": True}, Outcome.FITS, ""),
+        (23, {"may_use_compact": True}, Outcome.FITS, ""),
         (20, {}, Outcome.DOUBTFUL, "use --training.numerics=compact"),
         (19, {}, Outcome.REFUSED, "use --training.numerics=compact"),
-        (16, {"may_narrow": True}, Outcome.NARROWED, "takes --training.numerics=compact"),
-        (19, {"may_narrow": True, "is_resumed": True}, Outcome.REFUSED, "at least 10 shards"),
-        (15, {"may_narrow": True}, Outcome.REFUSED, "at least 13 shards"),
-        (16, {"may_narrow": True, "numerics": Numerics.FAST}, Outcome.DOUBTFUL, "shards"),
+        (16, {"may_use_compact": True}, Outcome.USES_COMPACT, "takes --training.numerics=compact"),
+        (19, {"may_use_compact": True, "is_resumed": True}, Outcome.REFUSED, "at least 10 shards"),
+        (15, {"may_use_compact": True}, Outcome.REFUSED, "at least 13 shards"),
+        (16, {"may_use_compact": True, "numerics": Numerics.FAST}, Outcome.DOUBTFUL, "shards"),
         (11, {"model": replace(MODEL, is_offloaded=True)}, Outcome.FITS, ""),
         (23, {"model": replace(MODEL, frozen_bytes=32 * GB)}, Outcome.REFUSED, "compact"),
         (35, {"model": replace(MODEL, unsharded_bytes=16 * GB)}, Outcome.REFUSED, "compact"),
@@ -81,13 +81,15 @@ def test_hosts(nodes, machines, container_gb, said):
 
 
 @pytest.mark.parametrize(
-    ("shards", "partners", "numerics", "peers"),
+    ("shards", "mp_size", "numerics", "peers"),
     [(8, 1, "exact", 7), (8, 1, "fast", 0), (16, 1, "exact", 0), (4, 2, "compact", 4), (4, 16, "fast", 7)],
 )
-def test_nccl_takes_memory_for_each_peer_of_direct_sends_in_a_node(shards, partners, numerics, peers):
-    assert connection_bytes(shards, partners, 8, Numerics(numerics)) == peers * PEER_BYTES
+def test_nccl_takes_memory_for_each_peer_of_direct_sends_in_a_node(shards, mp_size, numerics, peers):
+    assert connection_bytes(shards, mp_size, 8, Numerics(numerics)) == peers * PEER_BYTES
 
 
 def test_the_memory_of_nccl_is_warned_of_but_refuses_no_job():
-    verdict = judge_devices(MODEL, 8, Numerics.EXACT, 23 * GB, may_narrow=False, is_resumed=False, nccl_bytes=4 * GB)
+    verdict = judge_devices(
+        MODEL, 8, Numerics.EXACT, 23 * GB, may_use_compact=False, is_resumed=False, nccl_bytes=4 * GB
+    )
     assert (on_devices(23 * GB).outcome, verdict.outcome) == (Outcome.FITS, Outcome.DOUBTFUL)

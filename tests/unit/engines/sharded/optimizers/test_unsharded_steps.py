@@ -1,4 +1,4 @@
-"""Optimizers that need whole parameters step a sharded model as they step a plain one; in one process."""
+"""Optimizers that need unsharded parameters step a sharded model as they step a plain one; in one process."""
 
 import copy
 from functools import partial
@@ -19,9 +19,9 @@ from elaswave.continual.binary import FieldAdam
 from elaswave.continual.classp import CLASSP
 from elaswave.continual.ewc import ElasticSGD
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.optimizers.unsharded_steps import assign, shard_in, sources
+from elaswave.engines.sharded.optimizers.unsharded_steps import assign_ranks, shard_in, source_ranks
 from elaswave.errors import ConfigError
-from elaswave.state.placeholders import WHOLE, ShardedLeaf
+from elaswave.state.placeholders import REPLICATED, ShardedTensorInfo
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
 
@@ -184,19 +184,19 @@ def test_a_step_that_uses_the_model_is_refused():
 
 @given(st.lists(st.integers(1, 1000), min_size=1), st.integers(1, 9))
 def test_no_worker_steps_more_than_another_by_more_than_one_parameter(sizes, workers):
-    ranks = assign(sizes, workers)
+    ranks = assign_ranks(sizes, workers)
     loads = [sum(size for size, rank in zip(sizes, ranks, strict=True) if rank == own) for own in range(workers)]
     assert sum(loads) == sum(sizes)
     assert max(loads) - min(loads) <= max(sizes)
 
 
-@given(st.builds(Grid, st.integers(1, 2), st.integers(1, 5), st.integers(1, 3)), st.sampled_from([0, 1, WHOLE]))
+@given(st.builds(Grid, st.integers(1, 2), st.integers(1, 5), st.integers(1, 3)), st.sampled_from([0, 1, REPLICATED]))
 def test_the_sources_of_a_worker_have_each_element_once(grid, divided_dim):
-    leaf = ShardedLeaf((6, 12), torch.float32, grid.partners, divided_dim)
+    tensor_info = ShardedTensorInfo((6, 12), torch.float32, grid.mp_size, divided_dim)
     for rank in range(grid.size):
-        counts = torch.zeros(leaf.shape)
-        for source in sources(leaf, grid, rank):
-            shard_in(counts, leaf, grid, source).add_(1)
+        counts = torch.zeros(tensor_info.shape)
+        for source in source_ranks(tensor_info, grid, rank):
+            shard_in(counts, tensor_info, grid, source).add_(1)
         assert counts.eq(1).all()
 
 

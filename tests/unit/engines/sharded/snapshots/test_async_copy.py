@@ -15,7 +15,7 @@ def test_chunks_have_each_word_of_a_shard_once_and_in_order(size: int):
     slices = [part for chunk in chunks for part in chunk]
     positions = [part.position + offset for part in slices for offset in range(part.stop - part.start)]
     assert positions == [position for start, stop in ranges for position in range(start, stop)]
-    assert all(ranges[part.piece][0] + part.start == part.position for part in slices)
+    assert all(ranges[part.tensor_index][0] + part.start == part.position for part in slices)
     assert {sum(part.stop - part.start for part in chunk) for chunk in chunks[:-1]} <= {size}
 
 
@@ -26,7 +26,7 @@ def test_a_shard_has_few_chunks_which_end_between_words(shard_bytes: int):
     assert shard_bytes <= CHUNKS_MAX * size
 
 
-def test_the_stages_of_a_large_shard_take_a_twentieth_of_it_at_most():
+def test_the_staging_buffers_of_a_large_shard_take_a_twentieth_of_it_at_most():
     assert 4 * chunk_bytes_for(10 << 30) <= (10 << 30) / 20
 
 

@@ -15,13 +15,13 @@ SIZE = 2 * HUGE_PAGE_BYTES + 5
 
 
 @pytest.mark.parametrize(
-    "part_of",
+    "view_of",
     [lambda shard: shard, lambda shard: shard[8:16].view(torch.float32), lambda shard: memoryview(flat(shard[3:]))],
     ids=["the shard", "rows in it", "a message"],
 )
-def test_memory_is_not_given_away_while_it_is_used(part_of: Callable):
+def test_memory_is_not_given_away_while_it_is_used(view_of: Callable):
     memory = ShardMemory(lambda: CPU)
-    held = part_of(memory.empty(SIZE, SIZE).fill_(7))
+    held = view_of(memory.empty(SIZE, SIZE).fill_(7))
     before = bytes(flat(held) if isinstance(held, torch.Tensor) else held)
     for size in (SIZE, 3 * SIZE, SIZE // 2):
         memory.empty(size, size).zero_()
