@@ -55,8 +55,11 @@ class SingleWorkerRecheck(EngineComponent):
     @property
     def _is_checking(self) -> bool:
         """Whether the current round of batches is a check that only one worker computes."""
-        engine = self._engine
-        return engine.rounds.is_recheck and self._loop.status.is_computing and self._loop.rechecks.checker is not None
+        return (
+            self._engine.rounds.is_recheck
+            and self._loop.status.is_computing
+            and self._loop.rechecks.checker is not None
+        )
 
     @property
     def is_on(self) -> bool:
