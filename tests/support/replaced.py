@@ -51,7 +51,7 @@ def fill_device(job):
     import torch
 
     path = Path(os.environ["MARKS"], f"limit-{job.rank}")
-    if job.member.engine.is_live and not path.exists():
+    if job.member.engine.can_communicate and not path.exists():
         path.write_text(str(int(torch.accelerator.max_memory_allocated() / 0.95)))
     if path.exists():
         pretend.limit_memory(int(path.read_text()))
@@ -79,7 +79,7 @@ def stop_job(job, step):
 
 
 if "SWAPS" in os.environ:  # however small the model is, survivors wait so long for a replacement, and for its replay
-    swap = import_module("elaswave.engines.sharded.swap")
+    swap = import_module("elaswave.engines.sharded.recovery.standby_swap")
     swap.SHARD_BYTES_MIN = 0
     swap.ARRIVAL_S = float(os.environ["SWAPS"])
     swap.REPLAY_S = float(os.environ.get("REPLAY_S", swap.ARRIVAL_S))

@@ -8,9 +8,9 @@ from unittest.mock import MagicMock
 from elaswave.base.device import CPU
 from elaswave.config import Collectives
 from elaswave.core import collective_backend
-from elaswave.engines.sharded.committed import CommittedShards
-from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
+from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
 from elaswave.run.events import Recorder
 
 
@@ -62,7 +62,7 @@ def test_two_nodes_connect_the_owners_and_holders_of_snapshots():
     connected = set()
     for rank in range(16):
         rows._loop.workers.group = SimpleNamespace(rank=rank, members=nodes)
-        connected |= {(rank, partner) for partner in CommittedShards.remote_partners(rows, nodes)}
+        connected |= {(rank, partner) for partner in CommittedShards.remote_snapshot_peers(rows, nodes)}
     between_nodes = {(owner, holder) for owner, holder in routes if nodes[owner] != nodes[holder]}
     assert len(between_nodes) >= 16
     assert connected == between_nodes | {pair[::-1] for pair in between_nodes}
