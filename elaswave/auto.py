@@ -4,7 +4,7 @@
 """
 
 from elaswave.base.linux import require_linux
-from elaswave.launch.unedited import frameworks
+from elaswave.integrations.unedited import frameworks
 
 require_linux()
 frameworks.make_elastic_on_import()

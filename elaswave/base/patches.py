@@ -13,9 +13,9 @@ from pathlib import Path
 
 from elaswave.base import tried_sources
 from elaswave.base.foreign_code import exists, source_digest
-from elaswave.base.lightning_names import as_chosen, distribution_of
 from elaswave.base.releases import TESTED, Release, install_advice, installed, release_of
 from elaswave.errors import NotElastic
+from elaswave.integrations.lightning_names import as_chosen, distribution_of
 
 PACKAGE = Path(__file__).parents[1]
 UNTESTED = "has untested changes"

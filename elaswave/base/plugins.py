@@ -122,6 +122,7 @@ MOVED: Mapping[str, str] = {
     "elaswave.lab.continual": "elaswave.continual",
     "elaswave.lab.optim": "elaswave.continual",
     "elaswave.lab.optim.fields": "elaswave.continual.binary",
+    "elaswave.launch.unedited.frameworks": "elaswave.integrations.unedited.frameworks",
     "elaswave.models": "elaswave.engines.pipeline.models",
     "elaswave.models.binary": "elaswave.lab.images",
     "elaswave.models.dropout": "elaswave.engines.pipeline.models.transformer",

@@ -5,8 +5,8 @@ import re
 from importlib import metadata
 from typing import NamedTuple
 
-from elaswave.base.lightning_names import distribution_of
 from elaswave.errors import NotElastic
+from elaswave.integrations.lightning_names import distribution_of
 
 Release = tuple[int, int]
 

@@ -60,9 +60,9 @@ from elaswave.cli.trial_table import (
 )
 from elaswave.cli.trial_training import Training
 from elaswave.core.identity import is_secret, redacted
+from elaswave.integrations.trial.course import STEPS
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
-from elaswave.launch.worker.trial_course import STEPS
 
 REPORT_FILE = "report.json"
 ERROR_LINES = 60  # of a run that has failed

@@ -28,10 +28,10 @@ from elaswave.cli.trial_comparison import Row
 from elaswave.cli.trial_runs import POLL_S, Trial
 from elaswave.cli.trial_table import describe_failure
 from elaswave.errors import ConfigError
+from elaswave.integrations.trial import site_hook
+from elaswave.integrations.trial.toolkit_start import Start
 from elaswave.launch import bootstrap
 from elaswave.launch.command import short_path
-from elaswave.launch.worker import trial_site
-from elaswave.launch.worker.trial_start import Start
 
 REMEDY = "give the Python script that its workers run"
 
@@ -91,13 +91,13 @@ def _row_of(name: str, start: Start) -> Row:
 def _variables_for_site(trial: Trial, folder: Path) -> dict[str, str]:
     """Install the hook that stops a toolkit's command at its call of torchrun, and return the variables that load it.
 
-    The hook is `trial_site`, copied into `folder` as sitecustomize.
+    The hook is `site_hook`, copied into `folder` as sitecustomize.
     """
-    shutil.copy(trial_site.__file__, folder / "sitecustomize.py")
+    shutil.copy(site_hook.__file__, folder / "sitecustomize.py")
     prefix = os.path.realpath(sys.prefix)
     plan = {"folder": str(folder), "prefix": prefix, "doctor": os.getpid(), "timeout_s": trial.timeout_s}
     return {
-        trial_site.PLAN_VARIABLE: json.dumps(plan),
+        site_hook.PLAN_VARIABLE: json.dumps(plan),
         "PYTHONPATH": os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH")))),
         "PATH": os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]),
         "PET_RDZV_BACKEND": "elaswave",
@@ -111,7 +111,7 @@ def _run_until_start(trial: Trial, folder: Path, environment: Mapping[str, str])
     doesn't come that far raises ConfigError.
     """
     program = trial.words[0]
-    found = folder / trial_site.START_FILE
+    found = folder / site_hook.START_FILE
     log_file = folder / "output.log"
     deadline = Deadline(trial.timeout_s)
     with log_file.open("w") as output:

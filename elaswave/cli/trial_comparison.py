@@ -19,8 +19,8 @@ from functools import partial
 from operator import attrgetter
 
 from elaswave.cli.trial_training import Series, Training
-from elaswave.launch.worker.trial_course import STEPS
-from elaswave.launch.worker.trial_observers import Subject
+from elaswave.integrations.trial.course import STEPS
+from elaswave.integrations.trial.observers import Subject
 
 RATE_TOLERANCE = 1e-6
 TOLERANCE = 0.05  # weights are sampled, and 16-bit numbers round differently

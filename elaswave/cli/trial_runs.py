@@ -22,6 +22,9 @@ from elaswave.cli.trial_training import Training, training_of
 from elaswave.config.given import SETTINGS_VARIABLE
 from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.scenario import FAULTS
+from elaswave.integrations.trial import observers, written_files
+from elaswave.integrations.trial.course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones
+from elaswave.integrations.trial.probe import PLAN_VARIABLE, Measurement, read_measurements
 from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.fork_server import ForkServer, can_fork
@@ -34,9 +37,6 @@ from elaswave.launch.launch_settings import (
     UNPATCHED,
     free_port,
 )
-from elaswave.launch.worker import trial_files, trial_observers
-from elaswave.launch.worker.trial import PLAN_VARIABLE, Measurement, read_measurements
-from elaswave.launch.worker.trial_course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones
 from elaswave.reports.history import History, build_history
 from elaswave.reports.steps import ledger
 from elaswave.run import run_folder
@@ -117,7 +117,7 @@ class Trial:
         folder.mkdir()
         with write_sandbox.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox:
             for earlier in self.earlier_sandboxes:
-                trial_files.copy_files(earlier, sandbox)
+                written_files.copy_files(earlier, sandbox)
             yield sandbox | {"MLFLOW_TRACKING_URI": f"sqlite:///{folder}/mlflow.db"}
 
     def environment(self) -> dict[str, str]:
@@ -237,7 +237,7 @@ class Trial:
             self.end_processes(launcher)
         measurements = read_measurements(folder)
         return TrialRun(
-            training=training_of(measurements, trial_observers.read_observations(folder), has_ended=has_ended),
+            training=training_of(measurements, observers.read_observations(folder), has_ended=has_ended),
             history=_history(folder),
             output=log.read_text(errors="replace"),
             problem=problem,
@@ -273,7 +273,7 @@ class Trial:
             elif lacks_updates(
                 committed=len(ledger(_history(folder)).steps),
                 measurements=read_measurements(folder),
-                has_framework=any(folder.glob(trial_observers.FILES)),
+                has_framework=any(folder.glob(observers.FILES)),
             ):
                 return ""
         return f"has not done its steps within --timeout {self.timeout_s:g}"

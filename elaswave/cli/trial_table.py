@@ -9,9 +9,9 @@ from elaswave.base.formatting import duration, size
 from elaswave.cli.trial_comparison import Row
 from elaswave.cli.trial_runs import TrialRun, further_failure
 from elaswave.cli.trial_training import Training
+from elaswave.integrations.trial.course import STEPS, Kill, Milestone, Reached
 from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.round_runner import AGAIN
-from elaswave.launch.worker.trial_course import STEPS, Kill, Milestone, Reached
 from elaswave.reports.comparison import compare
 from elaswave.reports.recoveries import recoveries
 from elaswave.state.numerics.attention_price import SUBJECT

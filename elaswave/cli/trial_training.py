@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from elaswave.base.grouping import grouped
-from elaswave.launch.worker.trial import Measurement
-from elaswave.launch.worker.trial_course import STEPS
-from elaswave.launch.worker.trial_observers import Observation, Subject
+from elaswave.integrations.trial.course import STEPS
+from elaswave.integrations.trial.observers import Observation, Subject
+from elaswave.integrations.trial.probe import Measurement
 
 Series = Mapping[int, float]
 """Observed values by step. An evaluation has the step that it follows, or 0."""

@@ -32,8 +32,8 @@ from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
 from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed, Faulty
+from elaswave.integrations.unedited import first_use
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
-from elaswave.launch.unedited import first_use
 from elaswave.launch.worker import arrival, exit_report, successor
 from elaswave.launch.worker.exit_report import exit_status_of, report_of, this_worker
 from elaswave.launch.worker.gpu_claim import gpu_claim

@@ -1,6 +1,6 @@
 """Import this in place of `elaswave.integrations.lightning` if you use `pytorch_lightning` or `lightning_fabric`."""
 
-from elaswave.base import lightning_names
+from elaswave.integrations import lightning_names
 
 lightning_names.choose(lightning_names.STANDALONE)
 

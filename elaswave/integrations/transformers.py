@@ -31,6 +31,7 @@ from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.legacy.trainer_step_size import keep_step_size
 from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
 from elaswave.integrations.trainer.attributes import replaced
@@ -60,7 +61,6 @@ from elaswave.job import Job
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.assigned import assigned
-from elaswave.script.legacy.trainer_step_size import keep_step_size
 from elaswave.script.loop.steps.step import Step
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]

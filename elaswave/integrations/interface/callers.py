@@ -3,7 +3,7 @@
 import os
 from types import FrameType
 
-from elaswave.base import lightning_names
+from elaswave.integrations import lightning_names
 from elaswave.launch.worker import successor
 from elaswave.script.variables.objects import is_of_script
 

@@ -38,10 +38,11 @@ from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
 from elaswave.integrations.interface.world import World
+from elaswave.integrations.unedited import rank_variables
 from elaswave.job import Job
 from elaswave.job import join as join_job
 from elaswave.launch.launch_settings import elasticity_of, with_launcher_settings
-from elaswave.launch.unedited import marks, rank_variables
+from elaswave.launch.unedited import marks
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables, initial_workers, starts_as_main
 from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker, this_worker

@@ -64,7 +64,7 @@ RELAYS = frozenset(
     {
         *(f"torch.distributed.{name}" for name in ("distributed_c10d", "c10d_logger", "_functional_collectives")),
         *(f"elaswave.integrations.interface.{name}" for name in ("default_group", "process_group")),
-        *("elaswave.launch.unedited.frameworks", "typing_extensions", "warnings"),
+        *("elaswave.integrations.unedited.frameworks", "typing_extensions", "warnings"),
         *("torch._compile", "torch._dynamo.eval_frame"),
     }
 )

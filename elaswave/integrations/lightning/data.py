@@ -11,11 +11,11 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetR
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.legacy.step_size import LoopLimits
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler, _parse_num_batches
 from elaswave.script.assigned import assigned
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.legacy.corrections import Corrections
-from elaswave.script.legacy.step_size import LoopLimits
 from elaswave.script.loop.kind import Driver, LoopKind
 
 SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)

@@ -21,6 +21,7 @@ from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import hook_of, only_loader
@@ -35,7 +36,6 @@ from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.launch.worker.arrival import has_one_node
 from elaswave.script.kept import is_sharded
-from elaswave.script.legacy import step_size
 from elaswave.script.legacy.corrections import SANITY_KEY
 from elaswave.script.variables.undo import Undo
 

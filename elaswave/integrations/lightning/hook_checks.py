@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base import lightning_names
 from elaswave.errors import NotElastic
+from elaswave.integrations import lightning_names
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
 from elaswave.integrations.interface.launched import world

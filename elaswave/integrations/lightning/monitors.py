@@ -18,8 +18,8 @@ from typing import Any
 
 import torch
 
-from elaswave.base import lightning_names
 from elaswave.base.user_code import module_of
+from elaswave.integrations import lightning_names
 from elaswave.integrations.lightning.package import callbacks
 from elaswave.integrations.trainer.attributes import replaced
 

@@ -1,8 +1,8 @@
-"""What the adapter uses of Lightning, from the package that the script uses; see `base.lightning_names`."""
+"""What the adapter uses of Lightning, from the package that the script uses; see `integrations.lightning_names`."""
 
 from typing import TYPE_CHECKING
 
-from elaswave.base.lightning_names import UNIFIED, choose, distribution_of
+from elaswave.integrations.lightning_names import UNIFIED, choose, distribution_of
 
 choose(distribution_of(UNIFIED))
 

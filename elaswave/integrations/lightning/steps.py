@@ -10,11 +10,11 @@ from torch.utils.data import DataLoader
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
+from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import Epoch, loop_limits
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
 from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.legacy import step_size
 from elaswave.script.loop.steps.step import Step
 
 if TYPE_CHECKING:

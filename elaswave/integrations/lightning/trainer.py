@@ -23,6 +23,7 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
+from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import evaluating_for_all
 from elaswave.integrations.lightning.fit import Fit
 from elaswave.integrations.lightning.logs import TrainerLogs, take_over_logs, update_role
@@ -41,7 +42,6 @@ from elaswave.integrations.lightning.world import (
 )
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.job import Job
-from elaswave.script.legacy import step_size
 
 LIGHTNING_LOOPS = Patch(
     name="lightning-loops",

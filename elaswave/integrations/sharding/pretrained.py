@@ -30,8 +30,8 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.single_gpu import SPREADING_MAPS, on_own_gpu
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import read_variables
+from elaswave.integrations.unedited.frameworks import MODELS
 from elaswave.launch import write_sandbox
-from elaswave.launch.unedited.frameworks import MODELS
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder

@@ -39,8 +39,8 @@ from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
 from elaswave.integrations.torchtitan.data import RankStream
 from elaswave.integrations.torchtitan.flex_tiles import use_default_tiles
+from elaswave.integrations.unedited.frameworks import replace_class
 from elaswave.job import Job
-from elaswave.launch.unedited.frameworks import replace_class
 from elaswave.launch.worker.arrival import initial_workers, starts_as_main
 from elaswave.script.loop.steps.step import Step
 

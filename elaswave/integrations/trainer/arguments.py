@@ -6,7 +6,7 @@ from typing import Any
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.trainer.stock_loop import OTHER_LOOP
-from elaswave.launch.unedited.assigned_methods import move_assigned_methods
+from elaswave.integrations.unedited.assigned_methods import move_assigned_methods
 from elaswave.launch.worker.arrival import has_one_node
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str, str]] = {

@@ -10,12 +10,12 @@ from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
+from elaswave.integrations.legacy.step_size import KEPT_SIZE
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.legacy import corrections
 from elaswave.script.legacy.corrections import Corrections
-from elaswave.script.legacy.step_size import KEPT_SIZE
 from elaswave.script.loop.kind import Driver, LoopKind
 
 OWN_TOKENS = "average_tokens_across_devices=False averages over the tokens of each process"

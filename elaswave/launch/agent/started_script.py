@@ -30,6 +30,8 @@ from elaswave.base import linux, stacks
 from elaswave.base.user_code import is_user_code
 from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
+from elaswave.integrations.trial import probe
+from elaswave.integrations.unedited import first_use, frameworks
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import (
     ATOMIC_SAVE,
@@ -45,8 +47,8 @@ from elaswave.launch.restarts import resumes
 from elaswave.launch.restarts.agent import stored_record
 from elaswave.launch.restarts.board import Board
 from elaswave.launch.restarts.worker import safe_restarts
-from elaswave.launch.unedited import first_use, frameworks, marks, start_seed
-from elaswave.launch.worker import arrival, gpu_gate, trial
+from elaswave.launch.unedited import marks, start_seed
+from elaswave.launch.worker import arrival, gpu_gate
 from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.unused_settings import script_arguments
 
@@ -403,7 +405,7 @@ def run(words: Sequence[str]) -> None:
     _print_whole_lines()
     stacks.print_at_crash()
     arrival.sandbox_if_late()
-    trial.install(words)
+    probe.install(words)
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
     main.__annotations__ = {}

@@ -15,7 +15,7 @@ import torch
 from elaswave.base.foreign_code import resolve
 from elaswave.base.internals import TORCHRUN_INTERNALS
 from elaswave.base.releases import TORCH, release_of
-from elaswave.launch.worker.trial_start import LAUNCHER
+from elaswave.integrations.trial.toolkit_start import LAUNCHER
 
 FORCE_SUPERVISE = "ELASWAVE_FORCE_SUPERVISE"  # set to 1 to use supervisors although the agent could be replaced
 

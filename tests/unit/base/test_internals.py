@@ -14,14 +14,14 @@ from support.private_names import OwnClasses, foreign_names, private_parts
 
 from elaswave.base import foreign_code, patches
 from elaswave.base.foreign_code import source_digest
-from elaswave.base.lightning_names import STANDALONE_NAMES
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
 from elaswave.base.releases import NEWEST_TESTED, TESTED, install_advice, release_of
 from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.cli.doctor_script import remember_if_proven
 from elaswave.cli.trial_comparison import Row
 from elaswave.errors import ConfigError
-from elaswave.launch.worker.trial import _untested_sources_in_use
+from elaswave.integrations.lightning_names import STANDALONE_NAMES
+from elaswave.integrations.trial.probe import _untested_sources_in_use
 
 DECLARED = [(str(path), patch) for path, patch in declared_patches()]
 INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if path == "base/internals.py"}
@@ -77,7 +77,7 @@ NOT_RELIED_ON = {
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
     "integrations/interface/process_group.py": "_functional_collectives _compile",
-    "launch/unedited/frameworks.py": "_tensor",
+    "integrations/unedited/frameworks.py": "_tensor",
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
     "integrations/interface/loops/batchwise.py": "_skipped",
@@ -272,7 +272,7 @@ def test_a_change_of_a_library_is_noticed(old, new, problem, is_imported, instal
 
 def test_a_changed_method_is_accepted_once_the_doctor_has_proven_it(install, tmp_path, monkeypatch):
     install(LIBRARY.replace("range(steps)", "range(steps + 1)"))
-    monkeypatch.setattr("elaswave.launch.worker.trial.in_use", patches.in_use)
+    monkeypatch.setattr("elaswave.integrations.trial.probe.in_use", patches.in_use)
     with monkeypatch.context() as trial:
         trial.setenv(TRIAL_VARIABLE, "folder")
         OF_LIBRARY.check()

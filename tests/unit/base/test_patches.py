@@ -32,7 +32,7 @@ PARTS = {
     "integrations/interface/loops/batch_route.py": "script-loop",
     "script/uses/taint.py": "script-variables",
     "launch/worker/import_hooks.py": "its callers declare what they do with it",
-    "launch/worker/trial_site.py": "trial-start",
+    "integrations/trial/site_hook.py": "trial-start",
     "launch/write_sandbox/descriptors.py": "write-sandbox",
     "launch/restarts/worker/safe_restarts.py": "atomic-save",
     "script/loop/main_worker/main_tasks.py": "main-worker-questions",

@@ -13,17 +13,17 @@ from safetensors.torch import save_file
 
 from elaswave.cli.trial_runs import TrialRun
 from elaswave.cli.trial_table import checkpoint_row, end_row, kill_of_main, main_worker_row
-from elaswave.launch.worker.trial_course import Milestone, Reached, other_host
-from elaswave.launch.worker.trial_files import CheckpointWatch
-from elaswave.launch.worker.trial_place import lines_after
+from elaswave.integrations.trial.course import Milestone, Reached, other_host
+from elaswave.integrations.trial.training_lines import lines_after
+from elaswave.integrations.trial.written_files import CheckpointWatch
 from elaswave.reports.history import build_history
 from elaswave.run.events import Kind
 
-SCRIPT = """from elaswave.launch.worker import trial_place
+SCRIPT = """from elaswave.integrations.trial import training_lines
 def update(step):
     if step == 0:
-        trial_place.mark_calls()
-    seen = trial_place.lines_ahead(), trial_place.outermost_loop()
+        training_lines.mark_calls()
+    seen = training_lines.lines_ahead(), training_lines.outermost_loop()
     return *seen, seen[1].is_running()
 def fit():
     for step in range(2):

@@ -16,8 +16,8 @@ from elaswave.cli.trial_table import (
     world_size_row,
 )
 from elaswave.cli.trial_training import Training, training_of
-from elaswave.launch.worker.trial import Measurement
-from elaswave.launch.worker.trial_observers import Observation, Subject
+from elaswave.integrations.trial.observers import Observation, Subject
+from elaswave.integrations.trial.probe import Measurement
 from elaswave.state.numerics.attention_price import Price, describe_price
 
 

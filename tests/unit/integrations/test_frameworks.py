@@ -9,8 +9,8 @@ import pytest
 from support.lazy import Lazy
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.unedited import assigned_methods, frameworks
 from elaswave.launch.agent.started_script import StartedScript
-from elaswave.launch.unedited import assigned_methods, frameworks
 
 elastic_lightning, lightning = Lazy("elaswave.integrations.lightning"), Lazy("lightning")
 

@@ -16,6 +16,7 @@ from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.loops.idle_batch import batches_of
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks, place_in_script
 from elaswave.integrations.interface.loops.rank_reading import RankReading
@@ -29,7 +30,6 @@ from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients
 from elaswave.script.legacy import corrections
 from elaswave.script.loop.kind import Driver, LoopKind
-from elaswave.script.loop.steps.idle import batches_of
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above
 

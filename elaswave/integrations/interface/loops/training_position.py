@@ -10,10 +10,11 @@ from elaswave.engines.selection import loop_for_kept_models
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.legacy import step_size
 from elaswave.job import loop_of
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
-from elaswave.script.legacy import corrections, step_size
+from elaswave.script.legacy import corrections
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining

@@ -1,4 +1,4 @@
-"""Notices how a process of a toolkit's command starts its training; `trial_site` installs this.
+"""Notices how a process of a toolkit's command starts its training; `site_hook` installs this.
 
 Importing this module must not import torch.
 """
@@ -10,9 +10,9 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from elaswave.base.patches import Patch
+from elaswave.integrations.trial.site_hook import report
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
-from elaswave.launch.worker.trial_site import report
 
 TRIAL_START = Patch(
     name="trial-start",

@@ -44,7 +44,7 @@ def _install(plan: dict) -> None:
             report(plan, other_python=sys.executable)
 
     if os.path.realpath(sys.prefix) == plan["prefix"]:
-        importlib.import_module("elaswave.launch.worker.trial_start").install(plan)
+        importlib.import_module("elaswave.integrations.trial.toolkit_start").install(plan)
     else:
         sys.addaudithook(refuse_torch)
 

@@ -1,7 +1,7 @@
 """A worker's side of `elaswave doctor SCRIPT`: it measures its optimizers' steps.
 
 The same code runs under stock torchrun. An update is the change of the weights from one call of `step()` to the next,
-so it is seen however a framework shards or wraps them. What a framework tells is left to `trial_observers`.
+so it is seen however a framework shards or wraps them. What a framework tells is left to `observers`.
 
 Importing this module must not import torch.
 """
@@ -22,14 +22,14 @@ from typing import Any
 from elaswave.base.clock import SYSTEM
 from elaswave.base.foreign_code import resolve
 from elaswave.base.heap import live_instances
-from elaswave.base.lightning_names import as_chosen
 from elaswave.base.patches import Patch, in_use
 from elaswave.control.protocol.codec import from_json
+from elaswave.integrations.lightning_names import as_chosen
+from elaswave.integrations.trial import observers
+from elaswave.integrations.trial.course import Course, TrialPlan
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker import trial_observers
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import AfterImport
-from elaswave.launch.worker.trial_course import Course, TrialPlan
 
 TRIAL_PROBE = Patch(
     name="trial-probe",
@@ -69,7 +69,7 @@ class Measurement:
 
 def read_measurements(folder: Path) -> list[Measurement]:
     """Return what all processes of a trial run of `elaswave doctor SCRIPT` have measured in their optimizer steps."""
-    return [Measurement(**fields) for fields in trial_observers.read_lines(folder, "steps-*.jsonl")]
+    return [Measurement(**fields) for fields in observers.read_lines(folder, "steps-*.jsonl")]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -151,7 +151,7 @@ class Probe:
             seed=self._torch.initial_seed(),
             untested_sources=_untested_sources_in_use() if call.step == 1 else (),
         )
-        trial_observers.append_line(self._plan.folder, "steps-*.jsonl", measurement)
+        observers.append_line(self._plan.folder, "steps-*.jsonl", measurement)
 
     def _generators(self) -> int:
         """Return a hash of the states of the global random number generators."""
@@ -198,7 +198,7 @@ def install(words: Sequence[str]) -> None:
     write_sandbox.watch_safetensors()
     plan = from_json(TrialPlan, json.loads(os.environ[PLAN_VARIABLE]))
     course = Course(plan)
-    trial_observers.install(plan.folder)
+    observers.install(plan.folder)
 
     def add_hook(name: str) -> None:
         from torch.optim.optimizer import register_optimizer_step_pre_hook

@@ -15,10 +15,10 @@ from typing import Any
 from elaswave.base.clock import Deadline
 from elaswave.base.patches import Patch
 from elaswave.base.topology import is_loopback
-from elaswave.launch.worker import trial_place
+from elaswave.integrations.trial import training_lines
+from elaswave.integrations.trial.observers import append_line, read_lines
+from elaswave.integrations.trial.written_files import CheckpointWatch
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.launch.worker.trial_files import CheckpointWatch
-from elaswave.launch.worker.trial_observers import append_line, read_lines
 
 TRIAL_GUARD = Patch(
     name="trial-guard",
@@ -116,12 +116,12 @@ class Course:
         """
         if self._watch is None:
             self._watch = CheckpointWatch(os.environ)
-            trial_place.mark_calls()
+            training_lines.mark_calls()
         elif path := self._watch.new_file():
             self._first_saved = self._first_saved or updates
             self._record(Reached.CHECKPOINT, path)
         if updates == STEPS:
-            self._record(Reached.LINES, "\n".join(trial_place.lines_ahead()))
+            self._record(Reached.LINES, "\n".join(training_lines.lines_ahead()))
 
     def before_update(self, updates: int) -> None:
         """Let the next optimizer update begin, or block for good if the trial ends here, after `updates` updates.
@@ -165,7 +165,7 @@ class Course:
         if self._is_guarded:
             return
         self._is_guarded = True
-        loop = trial_place.outermost_loop()
+        loop = training_lines.outermost_loop()
         if loop is None:  # nothing would tell that the training is over
             self._stop(Reached.LAST_STEP)
             return

@@ -20,16 +20,17 @@ from typing import Any, NamedTuple
 
 from elaswave.base import internals
 from elaswave.base.foreign_code import resolve
-from elaswave.base.lightning_names import STANDALONE, UNIFIED, choose
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed
 from elaswave.errors import ConfigError, LaunchError, NotElastic
+from elaswave.integrations.lightning_names import STANDALONE, UNIFIED, choose
+from elaswave.integrations.unedited import rank_variables
+from elaswave.integrations.unedited.assigned_methods import watch_assignments
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.restarts.worker import collectives, progress, safe_restarts
-from elaswave.launch.unedited import marks, rank_variables
-from elaswave.launch.unedited.assigned_methods import watch_assignments
+from elaswave.launch.unedited import marks
 from elaswave.launch.worker.arrival import is_spare, starts_as_main
 from elaswave.launch.worker.exit_report import is_worker, this_worker
 from elaswave.launch.worker.import_hooks import AfterImport, modules_that_may_hold

@@ -12,7 +12,7 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 from elaswave.base.patches import Patch
-from elaswave.launch.unedited import frameworks
+from elaswave.integrations.unedited import frameworks
 from elaswave.launch.worker.exit_report import is_worker
 from elaswave.launch.worker.import_hooks import AfterImport
 

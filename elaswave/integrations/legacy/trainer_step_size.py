@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from elaswave.config import ENDLESS
-from elaswave.script.legacy import step_size
+from elaswave.integrations.legacy import step_size
 from elaswave.script.legacy.corrections import saw_one_process
 
 UNKNOWN_ACCUMULATION = (

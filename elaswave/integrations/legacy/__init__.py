@@ -1,0 +1,1 @@
+"""What only serves the checkpoints that earlier releases have written under a framework."""
