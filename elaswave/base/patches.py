@@ -2,7 +2,7 @@
 
 A module that does so has a `Patch` at its top, and calls `check` before it acts. Its arguments are literals, so that
 `elaswave doctor` and the manual can list all patches without applying them. What a whole engine or adapter relies on is
-declared in `internals.py`.
+declared in a file named `internals.py`.
 """
 
 import ast
@@ -13,9 +13,16 @@ from pathlib import Path
 
 from elaswave.base import tried_sources
 from elaswave.base.foreign_code import exists, source_digest
-from elaswave.base.releases import TESTED, Release, install_advice, installed, release_of
+from elaswave.base.releases import (
+    Release,
+    all_tested,
+    as_chosen,
+    distribution_of,
+    install_advice,
+    installed,
+    release_of,
+)
 from elaswave.errors import NotElastic
-from elaswave.integrations.lightning_names import as_chosen, distribution_of
 
 PACKAGE = Path(__file__).parents[1]
 UNTESTED = "has untested changes"
@@ -36,7 +43,7 @@ class Patch:
         since: further `reads` that older releases lack, each with the release from which it is required.
         rewrites: methods in whose place our own code runs, each with the digests of its tested sources.
         reason: what would go wrong without the patch.
-        tested: the key of `releases.TESTED` with the releases that it was tested with.
+        tested: the key of `releases.all_tested` with the releases that it was tested with.
         switch: how to turn it off, and what that costs.
     """
 
@@ -72,7 +79,7 @@ class Patch:
         return replace(self, reads=tuple(filter(is_wanted, self.reads)), since=since)
 
     def is_tested_with(self, version: str) -> bool:
-        return TESTED[self.tested].include(release_of(version))
+        return all_tested()[self.tested].include(release_of(version))
 
     def problem(self) -> str | None:
         """Return why the installed release doesn't fit the patch, or None. This may import the targets' modules."""

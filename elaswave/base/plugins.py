@@ -1,4 +1,7 @@
-"""Finds the parts that a config names, and modules under the names that they had in earlier releases."""
+"""Finds by name what higher layers add: the parts that a config names, and the facts about frameworks.
+
+It also finds modules under the names that they had in earlier releases.
+"""
 
 import importlib
 import importlib.util
@@ -6,6 +9,7 @@ import inspect
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
@@ -23,6 +27,20 @@ Plugin = TypeVar("Plugin")
 def lab_table(table: str) -> Mapping[str, Any]:
     """Return the table of this name from the lab's `catalogue`, such as `PARTS` or `COMMANDS`."""
     return getattr(importlib.import_module(f"{LAB}.catalogue"), table)
+
+
+@cache
+def framework_table(table: str) -> Any:
+    """Return the entry of this name from the `catalogue` of the integrations, such as `PACKAGES` or `TESTED`.
+
+    A config's job doesn't load that catalogue, so the modules that such a job imports call this only in functions.
+    """
+    return getattr(importlib.import_module("elaswave.integrations.catalogue"), table)
+
+
+def framework_part(name: str) -> Any:
+    """Import and return the module of the integrations that their `catalogue` lists under this name in `PARTS`."""
+    return importlib.import_module(framework_table("PARTS")[name])
 
 
 class Registry(Mapping[str, Plugin]):

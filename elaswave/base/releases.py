@@ -5,8 +5,8 @@ import re
 from importlib import metadata
 from typing import NamedTuple
 
+from elaswave.base.plugins import framework_table
 from elaswave.errors import NotElastic
-from elaswave.integrations.lightning_names import distribution_of
 
 Release = tuple[int, int]
 
@@ -38,34 +38,40 @@ TESTED = {
     "python": PYTHON,
     "torch": TORCH,
     "torch for fully_shard": TORCH_FOR_FSDP,
-    "transformers": Releases((5, 20), (5, 27)),
-    "accelerate": Releases((1, 16), (1, 16)),
-    "lightning": Releases((2, 6), (2, 6)),
-    "deepspeed": Releases((0, 19), (0, 19)),
-    "trl": Releases((1, 20), (1, 20)),
-    "peft": Releases((0, 22), (0, 22)),
     "datasets": Releases((4, 0), (5, 2)),
     "numpy": Releases((1, 26), (2, 6)),
-    "torchtitan": Releases((0, 3), (0, 3)),
-    "nemo-automodel": Releases((0, 7), (0, 7)),
     "safetensors": Releases((0, 4), (0, 8)),
     "bitsandbytes": Releases((0, 50), (0, 51)),
     "torchao": Releases((0, 17), (0, 18)),
     "triton": Releases((3, 9), (3, 9)),
 }
-"""The tested releases of all that is patched or subclassed; the first word of a key is the name of the package."""
-NEWEST_TESTED = {
-    "transformers": "5.27.1",
-    "accelerate": "1.16.0",
-    "lightning": "2.6.6",
-    "deepspeed": "0.19.9",
-    "trl": "1.20.0",
-    "peft": "0.22.0",
-    "torchtitan": "0.3.0",
-    "nemo-automodel": "0.7.0",
-}
-"""The newest tested version of each package, which is advised if a later fix within the tested range doesn't fit."""
-TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
+"""The tested releases of the libraries that are patched or subclassed; the first word of a key is the package's name.
+
+`integrations/catalogue.py` has those of the frameworks.
+"""
+
+aliases: dict[str, str] = {}
+"""For a library that is published under two names: the module prefixes that this process uses, by declared prefix."""
+distributions: dict[str, str] = {}
+"""For such a library: the name under which it is installed, by the name of its declared package."""
+
+
+def all_tested() -> dict[str, Releases]:
+    """Return the tested releases of libraries and frameworks, by the keys that patches name."""
+    return TESTED | framework_table("TESTED")
+
+
+def distribution_of(package: str) -> str:
+    """Return the name under which a package is installed."""
+    return distributions.get(package, package)
+
+
+def as_chosen(name: str) -> str:
+    """Translate a declared dotted name to the modules that this process uses; see `aliases`."""
+    for declared, chosen in aliases.items():
+        if name.startswith(declared):
+            return chosen + name.removeprefix(declared)
+    return name
 
 
 def release_of(version: str) -> Release:
@@ -93,13 +99,13 @@ def installed(package: str) -> str | None:
 
 
 def install_advice(tested: str) -> str:
-    """Return advice on how to replace the installed release by one that fits. `tested` is a key of `TESTED`."""
+    """Return advice on how to replace the installed release by one that fits. `tested` is a key of `all_tested`."""
     package = tested.split()[0]
-    releases = TESTED[tested]
+    releases = all_tested()[tested]
     if package == "python":
         return f"use Python {releases}"
     version = installed(package)
-    newest = NEWEST_TESTED.get(package)
+    newest = framework_table("NEWEST_TESTED").get(package)
     package = distribution_of(package)
     if version is None or not releases.include(release_of(version)):
         return f"pip install '{releases.requirement(package)}'"
@@ -108,10 +114,3 @@ def install_advice(tested: str) -> str:
     if newest == version:  # its files have been edited
         return f"pip install --force-reinstall --no-deps '{package}=={newest}'"
     return f"pip install '{package}=={newest}'"
-
-
-def transformers_problem(version: str | None, torch_version: str) -> str:
-    """Return why this version of transformers doesn't work with a torch that it accepts; empty if it works."""
-    if version and release_of(torch_version) == (2, 7) and (5, 20) <= release_of(version) < (5, 25):
-        return "can't import its models with torch 2.7"
-    return ""

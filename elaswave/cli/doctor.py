@@ -18,16 +18,7 @@ from typing import Any
 from elaswave.base.file_lock import LEASE_S
 from elaswave.base.formatting import size
 from elaswave.base.patches import TRY_IT, UNTESTED, declared_patches
-from elaswave.base.releases import (
-    PYTHON,
-    TESTED,
-    TORCH,
-    TORCH_FOR_FSDP,
-    TRANSFORMERS_REMEDY,
-    installed,
-    release_of,
-    transformers_problem,
-)
+from elaswave.base.releases import PYTHON, TORCH, TORCH_FOR_FSDP, all_tested, installed, release_of
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
 from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
@@ -35,6 +26,7 @@ from elaswave.cli.run import default_workers, script_command
 from elaswave.config.given import given_to_launcher
 from elaswave.control.protocol.secret import NO_FILE
 from elaswave.errors import ConfigError
+from elaswave.integrations.catalogue import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import seeds_of
 from elaswave.run import run_folder
@@ -105,7 +97,9 @@ def patch_findings() -> Iterator[Finding]:
     for patch, version in patches:
         if patch.is_tested_with(version):
             state = patch.changed_source()
-        elif TESTED[patch.tested] is TORCH_FOR_FSDP:  # unused with an untested torch; see the `fully_shard` finding
+        elif (
+            all_tested()[patch.tested] is TORCH_FOR_FSDP
+        ):  # unused with an untested torch; see the `fully_shard` finding
             state = None
         else:  # CUDA's patches aren't probed, as a torch for CPUs lacks their targets
             state = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"

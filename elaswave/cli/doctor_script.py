@@ -37,7 +37,7 @@ from elaswave import __version__
 from elaswave.base import tried_sources
 from elaswave.base.formatting import text_table
 from elaswave.base.log import log
-from elaswave.base.releases import TESTED, installed
+from elaswave.base.releases import all_tested, installed
 from elaswave.cli import preflight
 from elaswave.cli.trial_command import trial_of_command
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
@@ -135,7 +135,7 @@ def write_report(
     path: Path, entries: Mapping[str, Any], words: Sequence[str], environment: Mapping[str, str]
 ) -> dict[str, Any]:
     """Write and return a report with these entries and the releases, without the secrets of a command."""
-    packages = sorted({name.split()[0] for name in TESTED})
+    packages = sorted({name.split()[0] for name in all_tested()})
     releases = {"elaswave": __version__, **{package: installed(package) for package in packages}}
     cleaned = partial(without_secrets, words=words, environment=environment)
     report = tree_map_only(str, cleaned, {**entries, "releases": releases})

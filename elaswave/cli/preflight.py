@@ -19,6 +19,7 @@ from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
 from elaswave.faults import scenario
+from elaswave.integrations.catalogue import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.launch import launch_settings
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.reports import sinks
@@ -53,8 +54,8 @@ def check_torch(command: Sequence[str]) -> None:
         releases.check_torch_for_fsdp(torch_version)
     if any(name.partition(".")[0] == "transformers" for name in modules):
         version = releases.installed("transformers")
-        if problem := releases.transformers_problem(version, torch_version):
-            raise ConfigError("transformers", version, f"{problem}: {releases.TRANSFORMERS_REMEDY}")
+        if problem := transformers_problem(version, torch_version):
+            raise ConfigError("transformers", version, f"{problem}: {TRANSFORMERS_REMEDY}")
 
 
 def check_config(config: Config) -> None:

@@ -1,9 +1,10 @@
-"""Chooses between Lightning's two distributions, and translates names to the chosen one.
+"""Chooses between Lightning's two distributions; `base/releases.py` then translates declared names to the chosen one.
 
 Each release of Lightning exists twice: as `lightning`, and as `pytorch_lightning` with `lightning_fabric`. Their
 classes are distinct, and the adapter derives from them. So a process adapts one of the two.
 """
 
+from elaswave.base import releases
 from elaswave.errors import NotElastic
 
 UNIFIED = "lightning"
@@ -24,16 +25,6 @@ def choose(distribution: str) -> None:
         reason = IMPORTED_TOGETHER.format(other=_chosen)
         raise NotElastic("the package", distribution, reason, f"Import everything from {_chosen}")
     _chosen = distribution
-
-
-def distribution_of(package: str) -> str:
-    """Return the name under which a package is installed. It differs only for the standalone Lightning."""
-    return STANDALONE if package == UNIFIED and _chosen == STANDALONE else package
-
-
-def as_chosen(name: str) -> str:
-    """Translate a dotted name within `lightning` to the chosen distribution. Other names stay as they are."""
-    for unified, standalone in STANDALONE_NAMES.items():
-        if _chosen == STANDALONE and name.startswith(unified):
-            return standalone + name.removeprefix(unified)
-    return name
+    if distribution == STANDALONE:
+        releases.distributions[UNIFIED] = STANDALONE
+        releases.aliases.update(STANDALONE_NAMES)

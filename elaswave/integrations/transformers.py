@@ -23,7 +23,6 @@ from transformers.trainer import SCHEDULER_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.utils.logging import set_verbosity
 
-from elaswave.base.internals import TRAINER_INTERNALS
 from elaswave.errors import NotElastic
 from elaswave.integrations import training_arguments
 from elaswave.integrations.interface import launched
@@ -31,6 +30,7 @@ from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.internals import TRAINER_INTERNALS
 from elaswave.integrations.legacy.trainer_step_size import keep_step_size
 from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches

@@ -22,7 +22,7 @@ from support.api_reference import api_page
 from support.diagrams import DIAGRAMS
 
 from elaswave.base.patches import declared_patches
-from elaswave.base.releases import TESTED
+from elaswave.base.releases import all_tested
 from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config, given
@@ -267,7 +267,7 @@ Grouped by their switch; each with the releases that it was tested with.
 def patches_page() -> str:
     by_switch = defaultdict(list)
     for path, patch in declared_patches():
-        releases = str(TESTED[patch.tested]).replace(" to ", "–")
+        releases = str(all_tested()[patch.tested]).replace(" to ", "–")
         text = f"[**{patch.name}**](../elaswave/{path}) ({patch.package} {releases}). {patch.reason}"
         for verb, targets in (("Replaces", (*patch.replaces, *patch.rewrites)), ("Uses", (*patch.reads, *patch.since))):
             if targets:

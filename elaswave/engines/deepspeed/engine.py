@@ -15,11 +15,11 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import AUTO, CPU
-from elaswave.base.internals import DEEPSPEED_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.communicator.dynamic import Mesh
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.core.member import WORLD
+from elaswave.engines.deepspeed.internals import DEEPSPEED_INTERNALS
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.state.rng_resharding import key_of

@@ -29,7 +29,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.base.internals import ACCELERATOR_INTERNALS, ACCELERATOR_TP_INTERNALS
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints, loaders, split_batches
@@ -43,6 +42,7 @@ from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.own_loaders import divides_itself, has_stream, without_own_iteration
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.internals import ACCELERATOR_INTERNALS, ACCELERATOR_TP_INTERNALS
 from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job

@@ -37,7 +37,6 @@ from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.internals import AUTOMODEL_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Training
@@ -47,6 +46,7 @@ from elaswave.integrations.automodel.checkpoints import Checkpoints
 from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
+from elaswave.integrations.internals import AUTOMODEL_INTERNALS
 from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.script.loop.steps.step import Step
 

@@ -3,7 +3,7 @@
 import os
 from types import FrameType
 
-from elaswave.integrations import lightning_names
+from elaswave.integrations import catalogue, lightning_names
 from elaswave.launch.worker import successor
 from elaswave.script.variables.objects import is_of_script
 
@@ -27,13 +27,13 @@ def is_script_reading(name: str) -> bool:
     The script may also call through functions with this `name`. Returns false if no frame may be read.
     """
     caller = successor.find_caller(2, lambda frame: frame.f_code.co_name == name)
-    if caller is None or successor.package_of(caller) in (*successor.FRAMEWORKS, "peft"):
+    if caller is None or successor.package_of(caller) in (*catalogue.PACKAGES, "peft"):
         return False
     return is_of_script(caller.f_globals.get("__name__", ""))
 
 
 def is_framework(frame: FrameType) -> bool:
-    return successor.package_of(frame) in (*successor.FRAMEWORKS, "torch")
+    return successor.package_of(frame) in (*catalogue.PACKAGES, "torch")
 
 
 def calling_frame() -> FrameType | None:

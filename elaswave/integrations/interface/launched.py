@@ -24,7 +24,6 @@ from accelerate.state import PartialState
 from elaswave.base.clock import Deadline
 from elaswave.base.file_lock import locked
 from elaswave.base.files import write_file
-from elaswave.base.internals import ACCELERATE_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Config, ScriptState
@@ -38,6 +37,7 @@ from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
 from elaswave.integrations.interface.world import World
+from elaswave.integrations.internals import ACCELERATE_INTERNALS
 from elaswave.integrations.unedited import rank_variables
 from elaswave.job import Job
 from elaswave.job import join as join_job

@@ -20,11 +20,11 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
-from elaswave.base.internals import LIGHTNING_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.internals import LIGHTNING_INTERNALS
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import (
     Fabric,

@@ -2,7 +2,8 @@
 
 from typing import TYPE_CHECKING
 
-from elaswave.integrations.lightning_names import UNIFIED, choose, distribution_of
+from elaswave.base.releases import distribution_of
+from elaswave.integrations.lightning_names import UNIFIED, choose
 
 choose(distribution_of(UNIFIED))
 

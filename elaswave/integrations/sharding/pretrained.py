@@ -22,12 +22,12 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.files import write_file
 from elaswave.base.formatting import size
-from elaswave.base.internals import PEFT_INTERNALS, PRETRAINED_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.single_gpu import SPREADING_MAPS, on_own_gpu
+from elaswave.integrations.internals import PEFT_INTERNALS, PRETRAINED_INTERNALS
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import read_variables
 from elaswave.integrations.unedited.frameworks import MODELS

@@ -29,12 +29,12 @@ from torchtitan.tools import utils
 from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer as PlainTrainer
 
-from elaswave.base.internals import TORCHTITAN_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Numerics
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
+from elaswave.integrations.internals import TORCHTITAN_INTERNALS
 from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
 from elaswave.integrations.torchtitan.data import RankStream

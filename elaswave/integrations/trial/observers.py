@@ -32,9 +32,9 @@ from typing import Any
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.patches import Patch
+from elaswave.integrations import catalogue
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
-from elaswave.launch.worker.successor import FRAMEWORKS
 
 TRIAL_OBSERVERS = Patch(
     name="trial-observers",
@@ -208,7 +208,7 @@ class LoopObserver:
             if self._recorder.has_trainer or self._torch.compiler.is_compiling():
                 return result
             caller = sys._getframe(1)
-            if caller.f_globals.get("__name__", "").partition(".")[0] not in FRAMEWORKS:
+            if caller.f_globals.get("__name__", "").partition(".")[0] not in catalogue.PACKAGES:
                 call = f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
                 observe(call, next(iter((*arguments, *options.values())), None), result)
             return result

@@ -23,8 +23,8 @@ from elaswave.base.clock import SYSTEM
 from elaswave.base.foreign_code import resolve
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch, in_use
+from elaswave.base.releases import as_chosen
 from elaswave.control.protocol.codec import from_json
-from elaswave.integrations.lightning_names import as_chosen
 from elaswave.integrations.trial import observers
 from elaswave.integrations.trial.course import Course, TrialPlan
 from elaswave.launch import write_sandbox

@@ -11,7 +11,8 @@ from types import CodeType, FrameType
 
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_user_code, stack_from
-from elaswave.launch.worker.successor import FRAMEWORKS, package_of
+from elaswave.integrations import catalogue
+from elaswave.launch.worker.successor import package_of
 
 TRIAL_PLACE = Patch(
     name="trial-place",
@@ -24,7 +25,7 @@ TRIAL_PLACE = Patch(
     switch="Only with `elaswave doctor SCRIPT`.",
 )
 
-LIBRARIES = frozenset({*FRAMEWORKS, "torch", "deepspeed", *sys.stdlib_module_names})
+LIBRARIES = frozenset({*catalogue.PACKAGES, "torch", "deepspeed", *sys.stdlib_module_names})
 SCOPES = (ast.Module, ast.FunctionDef, ast.AsyncFunctionDef)
 
 

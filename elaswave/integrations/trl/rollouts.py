@@ -25,12 +25,12 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from elaswave.base.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
 from elaswave.integrations.trainer import sampling
 from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.generation import unsharded_weights

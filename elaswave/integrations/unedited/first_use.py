@@ -95,7 +95,7 @@ def _watch(entry: Entry) -> None:
         # In `Trainer(model, TrainingArguments())`, the plain Trainer is looked up before the arguments are made.
         _stop_watching(but=TRAINERS if entry is ARGUMENTS else ())
         if is_first:
-            frameworks.install(uses_accelerate=entry.module == "accelerate", creates_group=False)
+            frameworks.install(uses_framework=entry.module == "accelerate", creates_group=False)
         if not (is_first or is_late):
             return plain_method(self, *arguments, **options)
         elastic = getattr(sys.modules[entry.module], entry.name)

@@ -18,12 +18,13 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, NamedTuple
 
-from elaswave.base import internals
 from elaswave.base.foreign_code import resolve
+from elaswave.base.internals import FSDP_INTERNALS, TORCH_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed
 from elaswave.errors import ConfigError, LaunchError, NotElastic
+from elaswave.integrations import internals
 from elaswave.integrations.lightning_names import STANDALONE, UNIFIED, choose
 from elaswave.integrations.unedited import rank_variables
 from elaswave.integrations.unedited.assigned_methods import watch_assignments
@@ -119,17 +120,17 @@ DEEPSPEED_COMM = "deepspeed.comm.comm"  # the module that does so for DeepSpeed
 _uses_accelerate = True  # the user's own code imports it, and not only another package
 
 
-def install(*, uses_accelerate: bool, creates_group: bool) -> None:
+def install(*, uses_framework: bool, creates_group: bool) -> None:
     """Make the script that this worker is about to run elastic, or watch it as one that keeps its processes.
 
     Args:
-        uses_accelerate: the user's own code imports accelerate.
+        uses_framework: the user's own code imports accelerate; see `catalogue.DIRECT_USE`.
         creates_group: the script creates a process group itself, so it runs as under torchrun.
     """
     global _uses_accelerate
     if not is_worker():
         return
-    _uses_accelerate = uses_accelerate
+    _uses_accelerate = uses_framework
     must_keep_processes = bool(os.environ.pop(OWN_PROCESSES, ""))
     marks.create()
     AfterImport([C10D], _watch_groups).begin()
@@ -154,7 +155,7 @@ def make_elastic_on_import(*modules: str) -> None:
 
 def _import_adapter(adapter: Adapter) -> Any:
     """Import and return the module of an adapter; raise ConfigError if the installed releases don't fit."""
-    internals.TORCH_INTERNALS.check()
+    TORCH_INTERNALS.check()
     if adapter.distribution:
         choose(adapter.distribution)
     adapter.internals.check()
@@ -286,7 +287,7 @@ def _install_own_loop(name: str) -> None:
     try:
         if not adapter.internals.is_tested_with(installed(adapter.internals.package) or "0.0"):
             raise adapter.internals.error("is not tested")
-        internals.FSDP_INTERNALS.check()
+        FSDP_INTERNALS.check()
         _import_adapter(adapter).install()
     except ConfigError as error:
         if starts_as_main():

@@ -13,6 +13,7 @@ from typing import Any
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import behind_relays, is_user_code
 from elaswave.config import ScriptState
+from elaswave.integrations import catalogue
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
@@ -35,7 +36,7 @@ RANK_VARIABLES = Patch(
 RANKS = ("RANK", "LOCAL_RANK")
 SHOWN = (*RANKS, "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")  # no address, as no process group is there
 LOOKUPS = ("Mapping.get", "Mapping.__contains__", "getenv")  # pass a question on to `__getitem__`
-LIBRARIES = (*successor.FRAMEWORKS, "torch", "deepspeed")  # also if they are installed in editable mode
+LIBRARIES = (*catalogue.PACKAGES, "torch", "deepspeed")  # also if they are installed in editable mode
 
 _has_read_rank = False
 _ask_for_main: Callable[[], object] | None = None

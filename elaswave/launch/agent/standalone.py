@@ -15,9 +15,9 @@ TORCHRUN_STANDALONE = Patch(
     name="torchrun-standalone",
     reads=("torch.distributed.elastic.rendezvous.api:rendezvous_handler_registry._registry",),
     reason=(
-        "`--standalone` puts c10d in the place of the backend that was asked for, and `accelerate launch` ignores "
-        "`PET_RDZV_BACKEND`. So torch's backends c10d and static are wrapped: the first job runs with ElasWave, and "
-        "the second says that it doesn't."
+        "`--standalone` puts c10d in the place of the backend that was asked for, and a framework's launcher may "
+        "ignore `PET_RDZV_BACKEND`. So torch's backends c10d and static are wrapped: the first job runs with ElasWave, "
+        "and the second says that it doesn't."
     ),
     tested="torch",
     switch="Only with `--rdzv-backend=elaswave`.",

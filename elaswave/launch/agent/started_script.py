@@ -27,6 +27,7 @@ from pathlib import Path
 from types import ModuleType
 
 from elaswave.base import linux, stacks
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import is_user_code
 from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
@@ -56,24 +57,16 @@ FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
-RANK_AT_IMPORT = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"})
-"""Packages that read their rank when they are imported, so that each worker has to import them itself."""
-_REQUIRES_RANK_AT_IMPORT = re.compile(
-    rf"^Requires-Dist: (?:{'|'.join(RANK_AT_IMPORT).replace('_', '[-_]')})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE
-)
 UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
 _USES_COMPILER = re.compile(
     rb"torch\.compile\b|torch\.utils\.checkpoint\b|torch\.utils import .*\bcheckpoint\b"
-    rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard|deepspeed\.initialize)\b"
+    rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard)\b"
 )
 """Matches source code that makes torch import its compiler: compilation, recomputed activations, and these wrappers."""
 _PROCESS_GROUP_VARIABLES = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
 """Variables for process groups, which scripts set for processes of their own; no import depends on them."""
 _IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
-_IMPORTS_ACCELERATE = re.compile(
-    rb"^[ \t]*(?:from[ \t]+accelerate\b(?!\.(?:logging|utils)\b)|import\b.*\baccelerate\b)", re.MULTILINE
-)
-_CREATES_GROUP = re.compile(rb"\b(?:init_process_group|init_device_mesh|deepspeed\.init\w*)\b")
+_CREATES_GROUP = re.compile(rb"\b(?:init_process_group|init_device_mesh)\b")
 _SETS_NAMED = frozenset({"setdefault", "pop", "putenv", "unsetenv"})
 _SETS_ANY = frozenset({"update", "clear", "load_dotenv"})
 
@@ -84,7 +77,7 @@ class ScriptImports:
     # environment variables that it sets before it imports torch; `UNKNOWN_VARIABLE` for computed names
     variables: frozenset[str] = frozenset()
     uses_elaswave: bool = False  # it or a module of the user's imports it, perhaps in a function
-    uses_accelerate: bool = False  # the same for accelerate and more than its tools
+    uses_framework: bool = False  # the same for a framework that libraries import, too; not only its tools
     creates_group: bool = False  # its own text creates torch's process group
 
 
@@ -96,7 +89,7 @@ class ScriptFacts:
     copy_path: str  # of its text; empty for a module
     board_path: str
     uses_elaswave: bool
-    uses_accelerate: bool
+    uses_framework: bool
     creates_group: bool
 
 
@@ -166,7 +159,7 @@ class StartedScript:
             copy_path=self._copy_path(),
             board_path=self.board.path,
             uses_elaswave=self.imports.uses_elaswave,
-            uses_accelerate=self.imports.uses_accelerate,
+            uses_framework=self.imports.uses_framework,
             creates_group=self.imports.creates_group,
         )
         return {FACTS_VARIABLE: json.dumps(asdict(facts))}
@@ -233,15 +226,18 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
 
 @cache
 def _packages_of_each_worker() -> frozenset[str]:
-    """Return `RANK_AT_IMPORT`, and the installed packages that require one of them.
+    """Return the packages that read their rank when they are imported, and the installed ones that require them.
 
     A fork server that has imported such a toolkit can't fork, and the workers would have waited for it in vain.
     """
+    packages = framework_table("RANK_AT_IMPORT")
+    names = "|".join(packages).replace("_", "[-_]")
+    requirement = re.compile(rf"^Requires-Dist: (?:{names})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE)
     with contextlib.suppress(OSError, ValueError, TypeError):  # a package's records are damaged
         installed = metadata.distributions()
-        toolkits = (one for one in installed if _REQUIRES_RANK_AT_IMPORT.search(one.read_text("METADATA") or ""))
-        return RANK_AT_IMPORT | {file.parts[0] for toolkit in toolkits for file in toolkit.files or ()}
-    return RANK_AT_IMPORT
+        toolkits = (one for one in installed if requirement.search(one.read_text("METADATA") or ""))
+        return packages | {file.parts[0] for toolkit in toolkits for file in toolkit.files or ()}
+    return packages
 
 
 class _ImportScanner:
@@ -254,7 +250,7 @@ class _ImportScanner:
         """Begin a scan; the workers' Python looks for modules in `first_folder` before the agent's paths."""
         self.modules: list[str] = []
         self.uses_elaswave = False
-        self._uses_accelerate = False
+        self._uses_framework = False
         self._creates_group = False
         self._has_imported_torch = False
         self._compiles = False
@@ -274,7 +270,7 @@ class _ImportScanner:
             modules=tuple(dict.fromkeys(modules)),
             variables=frozenset(variables),
             uses_elaswave=self.uses_elaswave,
-            uses_accelerate=self._uses_accelerate,
+            uses_framework=self._uses_framework,
             creates_group=self._creates_group,
         )
 
@@ -320,10 +316,11 @@ class _ImportScanner:
         """Scan the source of one file. Errors in it are ignored: the worker reports them."""
         is_first_file = not self._files_read
         self._files_read.add(path)
-        self._compiles |= _USES_COMPILER.search(text) is not None
+        self._compiles |= bool(_USES_COMPILER.search(text) or framework_table("USES_COMPILER").search(text))
         self.uses_elaswave |= _IMPORTS_ELASWAVE.search(text) is not None
-        self._uses_accelerate |= _IMPORTS_ACCELERATE.search(text) is not None
-        self._creates_group |= is_first_file and _CREATES_GROUP.search(text) is not None
+        self._uses_framework |= framework_table("DIRECT_USE").search(text) is not None
+        if is_first_file:
+            self._creates_group = bool(_CREATES_GROUP.search(text) or framework_table("CREATES_GROUP").search(text))
         if len(text) > SOURCE_BYTES_MAX:
             self._variables.add(UNKNOWN_VARIABLE)
             return
@@ -465,7 +462,7 @@ def _make_elastic_if_unedited(program: str) -> None:
     else:
         if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
             start_seed.install()
-        frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)
+        frameworks.install(uses_framework=facts.uses_framework, creates_group=facts.creates_group)
         safe_restarts.install(facts.board_path)
 
 

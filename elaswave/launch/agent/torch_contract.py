@@ -15,10 +15,10 @@ import torch
 from elaswave.base.foreign_code import resolve
 from elaswave.base.internals import TORCHRUN_INTERNALS
 from elaswave.base.releases import TORCH, release_of
-from elaswave.integrations.trial.toolkit_start import LAUNCHER
 
 FORCE_SUPERVISE = "ELASWAVE_FORCE_SUPERVISE"  # set to 1 to use supervisors although the agent could be replaced
 
+LAUNCHER = "torch.distributed.launcher.api"
 _AGENT = "torch.distributed.elastic.agent.server.local_elastic_agent"
 _SERVER = "torch.distributed.elastic.agent.server.api"
 _PROCESSES = "torch.distributed.elastic.multiprocessing.api"

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import dropwhile
 from pathlib import Path
 
+from elaswave.base.plugins import framework_table
 from elaswave.base.processes import ancestors, command_of
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command, program_words
@@ -17,9 +18,9 @@ from elaswave.launch.worker import arrival, exit_report
 from elaswave.launch.worker.node_client import RUN_ID
 
 BACKEND_OPTION = "--rdzv-backend=elaswave"
-TORCHRUN_ID = "TORCHELASTIC_RUN_ID"  # torchrun's agent sets it, also where `accelerate launch` runs that agent
-LAUNCHERS = (("torchrun",), ("accelerate", "launch"), ("-m", TORCHRUN_MODULE), ("-m", "torch.distributed.launch"))
-"""What follows `python` in the commands that take `BACKEND_OPTION`."""
+TORCHRUN_ID = "TORCHELASTIC_RUN_ID"  # torchrun's agent sets it, also where a framework's launcher runs that agent
+LAUNCHERS = (("torchrun",), ("-m", TORCHRUN_MODULE), ("-m", "torch.distributed.launch"))
+"""What follows `python` in torch's commands that take `BACKEND_OPTION`."""
 
 
 def refuse_separate_copies(*, allows_children: bool = True) -> None:
@@ -43,7 +44,7 @@ def with_backend(commands: Iterable[Sequence[str]]) -> list[str]:
     """Return the first command that is a launcher's, with ElasWave's backend in place of its own; empty if none is."""
     for command in commands:
         words = _program_of(command)
-        for launcher in LAUNCHERS:
+        for launcher in (*LAUNCHERS, *framework_table("LAUNCHERS")):
             if tuple(Path(word).name for word in words[: len(launcher)]) == launcher:
                 script = launcher[0] if shutil.which(launcher[0]) == words[0] else words[0]
                 program = [command[0], "-m"] if launcher[0] == "-m" else [script]

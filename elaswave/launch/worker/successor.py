@@ -20,6 +20,7 @@ from pathlib import Path
 from types import FrameType
 
 from elaswave.base.patches import Patch
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import behind_relays
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
@@ -48,9 +49,6 @@ WITHOUT_SETUP = (
     "in the main process before its first batch"
 )
 
-FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")
-"""The packages that count as frameworks. What they open on the main worker, the integrations open again in a
-survivor."""
 PASSING_ON = (
     *("is_", "<lambda>", "__bool__", "claim", "note_answer"),
     *("process_index", "local_process_index", "global_rank", "local_rank", "distributed_sampler_kwargs"),
@@ -126,7 +124,7 @@ def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
 def is_script_asking() -> bool:
     """Return whether the present question for the main worker is the script's, and not a framework's own."""
     caller = find_caller(1, _is_relay_frame)
-    return caller is None or not (package_of(caller) in FRAMEWORKS or _is_c10d_frame(caller))
+    return caller is None or not (package_of(caller) in framework_table("PACKAGES") or _is_c10d_frame(caller))
 
 
 def _is_c10d_frame(frame: FrameType) -> bool:
@@ -137,7 +135,7 @@ def _is_relay_frame(frame: FrameType) -> bool:
     """Return whether a frame is a framework's function that only relays the question for the main worker."""
     if frame.f_code.co_name in ("get_rank", "new_subgroups", "new_subgroups_by_enumeration"):
         return _is_c10d_frame(frame)
-    return package_of(frame) in FRAMEWORKS and frame.f_code.co_name.startswith(PASSING_ON)
+    return package_of(frame) in framework_table("PACKAGES") and frame.f_code.co_name.startswith(PASSING_ON)
 
 
 def find_caller(depth: int, is_relay: Callable[[FrameType], bool] = lambda _: False) -> FrameType | None:

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
 
+from elaswave.base.plugins import framework_table
 from elaswave.state.rng_resharding import restoring
 
 TWIN_SAMPLES = 61
@@ -82,8 +83,9 @@ def first_and_last_of(batches: PermutedBatches) -> list[list[int]]:
 
 
 def _is_seedable(sampler: Any) -> bool:
-    """Return whether a sampler is Accelerate's subclass of `RandomSampler`, which the Trainer uses."""
-    return type(sampler) is getattr(sys.modules.get("accelerate.data_loader"), "SeedableRandomSampler", None)
+    """Return whether a sampler is a framework's subclass of `RandomSampler` that seeds itself by its epoch."""
+    module, name = framework_table("SEEDABLE_SAMPLER")
+    return type(sampler) is getattr(sys.modules.get(module), name, None)
 
 
 def _generator_state_of(sampler: Any) -> bytes:

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from elaswave.base.plugins import framework_table
 from elaswave.config import ENDLESS
 from elaswave.script.loop.kind import LoopKind
 
@@ -43,21 +44,12 @@ UNKNOWN_SIZE = (
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
     "give it the undivided one, and resume from this same checkpoint"
 )
-ZERO_CHANGES = (
-    "DeepSpeed's rules hold for steps whose gradients aren't finite, and for dividing the loss of a "
-    "script's own training_step by the accumulated batches"
-)
 CALLS_SET_EPOCH = "the data set's set_epoch is called, beginning with the next whole epoch"
 LEAVES_SET_EPOCH = "the stream's set_epoch is left to the script, beginning with the next whole epoch"
-READS_OWN_SHARDS = (
-    "each rank reads its own shards of the stream, beginning with the next whole epoch. A Trainer's stream has no "
-    "epochs, so that run keeps its order"
-)
 REAL_COLLECTIVES = (
     "the checkpoint is of an earlier release; from here on, as under torchrun, a collective in a batch returns the "
     "values of all ranks. If the loss uses them, later steps differ from what that release would have trained"
 )
-TELLS_MODE = "`parallel_mode` is DISTRIBUTED, by which sentence-transformers drops the last batches of an epoch"
 EVALUATES_BY_RANKS = (
     "an evaluation has the batches and the world size of all ranks, so its numbers may not be comparable with the best "
     "one so far"
@@ -103,13 +95,13 @@ class Corrections:
         by_revision = {
             DATA: self.changes,
             WORLD: self.world_changes,
-            ZERO: [ZERO_CHANGES] if has_zero else (),
+            ZERO: [framework_table("MESSAGES")["changes of zero"]] if has_zero else (),
             SET_EPOCH: _changes_of_set_epoch(kind) if revision < SET_EPOCH else (),  # it looks into the data set
             VALIDATIONS: self._changes_of_evaluations(revision) if kind.world_size > 1 else (),
             RANKS: self.rank_changes,
             OWN_LOADERS: self.loader_changes,
-            PARALLEL_MODE: [TELLS_MODE] if self.has_told_mode else (),
-            PROCESS_GROUP: [READS_OWN_SHARDS] if kind.streams_of_ranks else (),
+            PARALLEL_MODE: [framework_table("MESSAGES")["tells mode"]] if self.has_told_mode else (),
+            PROCESS_GROUP: [framework_table("MESSAGES")["reads own shards"]] if kind.streams_of_ranks else (),
         }
         changes = [text for since, texts in by_revision.items() if revision < since for text in texts]
         if not changes:

@@ -7,22 +7,17 @@ from enum import Enum, auto
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import module_of
 
 UNKNOWN = object()
 
 LOGGING_MODULES = (
     *("logging", "loguru", "warnings", "pprint", "rich", "tqdm", "io", "_io", "csv", "_csv", "json"),
-    *("torch.utils.tensorboard", "tensorboardX", "wandb", "mlflow", "comet_ml", "trackio", "accelerate.tracking"),
+    *("torch.utils.tensorboard", "tensorboardX", "wandb", "mlflow", "comet_ml", "trackio"),
+    *framework_table("LOGGING_MODULES"),
 )
-LOGGING_METHODS = {
-    "accelerate.accelerator": ("print", "log"),
-    "lightning.fabric.fabric": ("print", "log", "log_dict"),
-    "lightning_fabric.fabric": ("print", "log", "log_dict"),
-    "os": ("write",),
-    "pathlib": ("write_text",),
-}
-LIGHTNING_MODULES = ("lightning.pytorch.core.module", "pytorch_lightning.core.module")
+LOGGING_METHODS = {**framework_table("LOGGING_METHODS"), "os": ("write",), "pathlib": ("write_text",)}
 BUILT_IN = (
     *(abs, all, any, bool, dict, divmod, enumerate, float, format, int, isinstance, len, list, max, min, pow, range),
     *(repr, reversed, round, set, sorted, str, sum, tuple, zip),
@@ -86,7 +81,7 @@ def effect_of(callee: Callee) -> Effect:
     modules = _modules_of(callee)
     if function is print or any(_only_logs(module, name) for module in modules):
         return Effect.LOGS
-    if name in ("print", "log", "log_dict") and modules.intersection(LIGHTNING_MODULES):
+    if name in ("print", "log", "log_dict") and modules.intersection(framework_table("MONITORED_MODULES")):
         return Effect.LOGS if name == "print" else Effect.LOGS_METRIC
     is_numeric = type(owner) is ModuleType and owner.__name__ in NUMERIC_MODULES and name in NUMERIC
     computes = is_numeric or type(owner) is str or any(function is built_in for built_in in BUILT_IN)

@@ -12,6 +12,7 @@ from inspect import CO_GENERATOR
 from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type
@@ -25,7 +26,7 @@ MACHINERY = (
     *INERT,
     # The job and its adapters restore these.
     *FRAMEWORKS,
-    *(objects.PRODUCT_PREFIX, "torch.", "transformers.", "deepspeed.", "torchtitan.", "nemo_automodel."),
+    *(objects.PRODUCT_PREFIX, "torch.", *framework_table("MACHINERY")),
     # A replay makes these, and they fill caches when they are read.
     *("datasets.", "fsspec.", "omegaconf.", "argparse.", "pathlib.", "matplotlib."),
     *("contextlib._", "warnings.", "_weakrefset.", "_frozen_importlib", "__future__."),
@@ -75,9 +76,11 @@ def runs_method_of(frame: FrameType, thing: Any) -> bool:
 
 @cache
 def _may_train(module: str) -> bool:
-    """Return whether a module may run a training loop: it is neither Python's, nor TRL's, nor in `MACHINERY`."""
+    """Return whether a module may run a training loop: it is neither Python's, nor a framework's, nor in `MACHINERY`."""
     is_of_python = module.partition(".")[0] in sys.stdlib_module_names
-    return bool(module) and not (is_of_python or f"{module}.".startswith((*MACHINERY, "trl.")))
+    return bool(module) and not (
+        is_of_python or f"{module}.".startswith((*MACHINERY, *framework_table("ADAPTED_LOOPS")))
+    )
 
 
 @cache

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from elaswave.base.patches import Patch
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import is_user_code, module_of, stack_from
 from elaswave.state import rng_resharding
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
@@ -39,7 +40,7 @@ SCRIPT_VARIABLES = Patch(
 
 PRODUCT = __name__.partition(".")[0]
 PRODUCT_PREFIX = f"{PRODUCT}."
-METRICS_BY_ID = "_metric_attributes"  # a cache of a LightningModule, whose keys are addresses in this process
+METRICS_BY_ID = framework_table("METRICS_BY_ID")
 LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
@@ -49,7 +50,7 @@ SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, th
 SYSTEM_RESOURCES += LOCKS
 """Types of operating-system resources. An object that holds one belongs to its process: its numbers are descriptors,
 process ids and positions."""
-DISPLAYS = ("lightning.pytorch.callbacks.progress", "pytorch_lightning.callbacks.progress", "rich.")
+DISPLAYS = (*framework_table("DISPLAYS"), "rich.")
 """Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them

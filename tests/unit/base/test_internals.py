@@ -15,16 +15,17 @@ from support.private_names import OwnClasses, foreign_names, private_parts
 from elaswave.base import foreign_code, patches
 from elaswave.base.foreign_code import source_digest
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
-from elaswave.base.releases import NEWEST_TESTED, TESTED, install_advice, release_of
+from elaswave.base.releases import install_advice, release_of
 from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.cli.doctor_script import remember_if_proven
 from elaswave.cli.trial_comparison import Row
 from elaswave.errors import ConfigError
+from elaswave.integrations.catalogue import NEWEST_TESTED, TESTED
 from elaswave.integrations.lightning_names import STANDALONE_NAMES
 from elaswave.integrations.trial.probe import _untested_sources_in_use
 
 DECLARED = [(str(path), patch) for path, patch in declared_patches()]
-INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if path == "base/internals.py"}
+INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if "/internals.py" in path}
 CHECKED_FOR = {
     "": "python numpy torch",
     "communicator/torch_group": "gloo",
@@ -106,7 +107,7 @@ NOT_RELIED_ON = {
     "state/state_copies.py": "_foreach_clone",
     "script/loop/steps/shared_batches.py": "_c10d_functional",
     "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
-    "script/variables/objects.py": "_metric_attributes",
+    "integrations/catalogue.py": "_metric_attributes",
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
     "script/variables/kinds.py": (
         "_cython_ _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
@@ -120,7 +121,7 @@ SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabr
 @cache
 def sources():
     paths = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py")}
-    return {name: path.read_text() for name, path in paths.items() if not name.startswith(("lab/", "continual/"))}
+    return {name: path.read_text() for name, path in paths.items() if not name.startswith("lab/")}
 
 
 def patches_for(file):
@@ -144,7 +145,7 @@ def test_every_private_name_of_another_library_is_declared():
         for file, tree in trees.items()
         for name in {*foreign_names(tree, classes)} - declared_for(file)
     ]
-    assert not undeclared, f"declare these in base/internals.py, or add them to NOT_RELIED_ON: {undeclared}"
+    assert not undeclared, f"declare these in an internals.py, or add them to NOT_RELIED_ON: {undeclared}"
 
 
 @pytest.mark.parametrize(
@@ -185,7 +186,7 @@ def test_overridden_private_names_are_declared_and_replaced_methods_have_digests
 def test_a_declaration_is_used_and_fits_the_installed_release(name):
     patch = INTERNALS[name]
     constant = patch.name.upper().replace("-", "_")
-    assert any(constant in source for file, source in sources().items() if file != "base/internals.py")
+    assert any(constant in source for file, source in sources().items() if "/internals.py" not in file)
     if name in ("cuda", "automodel", "torchtitan"):  # they need another build, environment or process
         return
     assert patch.problem() is None, {target: source_digest(target) for target in patch.rewrites}

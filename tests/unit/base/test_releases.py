@@ -14,10 +14,11 @@ from toolkits.catalog import TOOLKITS
 from torch.distributed.fsdp import fully_shard
 
 import elaswave as ew
-from elaswave.base.releases import PYTHON, TESTED, TORCH, release_of
+from elaswave.base.releases import PYTHON, TORCH, release_of
 from elaswave.cli import preflight
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
+from elaswave.integrations.catalogue import TESTED
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 SHARDED = str(ROOT / "examples/sharded.py")

@@ -8,15 +8,14 @@ import pytest
 from elaswave.integrations.interface import runtime
 
 FOLDER = Path(runtime.__file__).parents[1]
-INTERFACE = ("interface/",)
+INTERFACE = ("interface/", "unedited/", "trial/")  # the last two install and observe adapters
 OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sharding_options.py")
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
     "integrations job.Job script.loop.steps.step.Step script.loop.kind script.legacy launch.worker.arrival",
     "base config errors run state launch.launch_settings.adopt_timeout",  # utilities, which know no job
-    # these install classes
-    "launch.worker.import_hooks launch.unedited.frameworks.replace_class launch.unedited.assigned_methods",
+    "launch.worker.import_hooks",  # installs classes
     "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.main_worker.trackers",
     "script.data.rank_data script.data.order.length_of script.data.batches.digest_with_objects",
     "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",

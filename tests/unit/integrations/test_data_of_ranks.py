@@ -9,6 +9,7 @@ import torch
 from support.lazy import Lazy
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.catalogue import MESSAGES
 from elaswave.integrations.interface import divided_work, exchange, launched
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
@@ -60,7 +61,7 @@ def test_a_run_of_an_earlier_release_keeps_its_order_through_further_checkpoints
     path.write_text(json.dumps(saved))
     assert rows_by_shard(tmp_path, False, after=5) == in_one_order == [40, 32, 0, 0, 0, 0]
     assert rows_by_shard(tmp_path, False, after=10) == in_one_order
-    assert capsys.readouterr().err.count(corrections.READS_OWN_SHARDS) == 1
+    assert capsys.readouterr().err.count(MESSAGES["reads own shards"]) == 1
 
 
 @pytest.mark.parametrize(("own_rows", "other_rows"), [(2, 5), (5, 2), (3, 3)])

@@ -15,6 +15,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 import elaswave
 from elaswave.config import Config
 from elaswave.errors import ConfigError
+from elaswave.integrations.catalogue import MESSAGES
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.batches import Batches
 from elaswave.script.legacy import corrections
@@ -362,7 +363,7 @@ def test_only_an_older_run_that_is_concerned_is_told_of_the_parallel_mode_and_of
     saved = corrections.marks(0) | {corrections.REVISION_KEY: revision}
     rules = corrections.Corrections(has_told_mode=applies, validates=applies)
     notice = rules.notice_for(saved, LoopKind(world_size=2), has_zero=False)
-    assert (corrections.TELLS_MODE in notice) == (applies and revision < corrections.PARALLEL_MODE)
+    assert (MESSAGES["tells mode"] in notice) == (applies and revision < corrections.PARALLEL_MODE)
     assert (corrections.VALIDATES_BY_RANKS in notice) == (applies and revision < corrections.VALIDATIONS)
 
 

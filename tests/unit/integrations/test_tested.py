@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 from support.lazy import Lazy
 
-from elaswave.base.internals import ACCELERATOR_INTERNALS, LIGHTNING_INTERNALS, TRAINER_INTERNALS
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.internals import ACCELERATOR_INTERNALS, LIGHTNING_INTERNALS, TRAINER_INTERNALS
 
 elastic_accelerate, elastic_lightning, elastic_transformers = (
     Lazy(f"elaswave.integrations.{name}") for name in ("accelerate", "lightning", "transformers")

@@ -18,6 +18,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base import omissions
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import stack_from
 from elaswave.errors import NotElastic
 from elaswave.script.uses.scopes import scope_of
@@ -89,7 +90,7 @@ class Steering:
         key = call, is_monitored, *((id(caller.f_code), caller.f_lasti) for caller in stack_from(frame))
         if key in self._sites:
             return self._sites[key]
-        site = Site(call, "a monitor of Lightning" if is_monitored else "a line that can't be read")
+        site = Site(call, framework_table("MESSAGES")["monitor"] if is_monitored else "a line that can't be read")
         if len(self._sites) >= SITES_MAX:
             return self._sites.setdefault(call, site)
         if frame is not None and not is_monitored:
