@@ -3,13 +3,14 @@
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
 
 import torch
 
 from elaswave.core.member import Member
 from elaswave.core.step import offer_steps
-from elaswave.engines.selection import layers_of, loop_of
+from elaswave.engines.selection import layers_of, loop_of, provide_group, restore_group
 from elaswave.errors import ConfigError
 from elaswave.run.events import Phase
 
@@ -156,6 +157,25 @@ class PipelineCalls:
 
         engine = self._layers_to_train("job.attempts", needs_model=True)
         return offer_steps(self.member, lambda: Attempt(engine))
+
+
+class PipelineJob(Handle, PipelineCalls):
+    """The part of a `Job` that trains a config. It loads nothing that serves a script's own loop."""
+
+    def __init__(self, member: Member) -> None:
+        self.member = member
+        provide_group(member)
+
+    def __enter__(self) -> Self:
+        self.member.is_in_with_block = True
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Leave the job at the end of the `with` block, and put torch's own `init_process_group` back."""
+        restore_group()
+        self.member.engine.leave(self.member, error)
 
 
 class FormerNames:

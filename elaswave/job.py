@@ -4,8 +4,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.distributed import device_mesh
@@ -15,19 +14,13 @@ from elaswave.config import Config
 from elaswave.core import interim, joining, session
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member, Probe
-from elaswave.engines.selection import (
-    engine_of,
-    loop_for_kept_models,
-    loop_of,
-    provide_group,
-    restore_group,
-    sharded_engine,
-)
+from elaswave.engines.selection import engine_of, loop_for_kept_models, loop_of, sharded_engine
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
-from elaswave.handles import FormerNames, Handle, PipelineCalls
+from elaswave.handles import FormerNames, PipelineJob
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
 from elaswave.launch.worker import successor
+from elaswave.launch.write_sandbox.entry import sandbox_if_successor
 from elaswave.reports.sinks import Logger
 from elaswave.run.events import Recorder
 from elaswave.script.loop.checkpoints.position import position_for_script
@@ -72,6 +65,7 @@ def join(
                     loss_fn(model(x), y).backward()
                 optimizer.step()
     """
+    sandbox_if_successor()
     session.connect_to_launcher()
     for internals in (PYTHON_INTERNALS, NUMPY_INTERNALS, TORCH_INTERNALS):
         internals.check()
@@ -91,13 +85,12 @@ def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Prob
     return Job(joining.join(config, recorder=recorder, probe=probe))
 
 
-class Job(Handle, PipelineCalls, FormerNames):
+class Job(PipelineJob, FormerNames):
     """One worker of a job. Your own loop uses `keep` and `steps`; pipeline parallelism uses `pipeline` and `shard`."""
 
     def __init__(self, member: Member) -> None:
-        self.member = member
+        super().__init__(member)
         self._outside_training = OutsideTraining(member)
-        provide_group(member)
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name not in vars(FormerNames)]
@@ -386,16 +379,3 @@ class Job(Handle, PipelineCalls, FormerNames):
             job.on_stop(save)
         """
         loop_of(self).engine.on_stop = save
-
-    # -- the end -----------------------------------------------------------------------------------------------
-
-    def __enter__(self) -> Self:
-        self.member.is_in_with_block = True
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        """Leave the job at the end of the `with` block, and put torch's own `init_process_group` back."""
-        restore_group()
-        self.member.engine.leave(self.member, error)

@@ -61,15 +61,16 @@ def _train(argv: Sequence[str]) -> None:
 
 def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
     """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
+    from elaswave.core import joining
     from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
     from elaswave.engines.pipeline.data.dataset import split_data
     from elaswave.engines.pipeline.models.build import build_model
     from elaswave.engines.pipeline.models.completion import complete
-    from elaswave.job import connect_job
+    from elaswave.handles import PipelineJob
     from elaswave.run.run_folder import current_run_folder
 
     config = complete(config, current_run_folder())
-    with connect_job(config, recorder=recorder, probe=probe) as job:
+    with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job:
         job.member.checkpoints.keep_last_step()
         dataset, held_out = split_data(config)
         model = job.pipeline(build_model(config.model, config.training.seed), dataset)

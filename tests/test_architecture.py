@@ -194,8 +194,33 @@ def test_a_loop_of_ones_own_loads_no_other_engine():
     assert done.returncode == 0, done.stderr
     loaded = done.stdout.splitlines()[-1].split()
     assert "elaswave.engines.loop.engine" in loaded
-    others = ("elaswave.engines.pipeline", "elaswave.engines.deepspeed", "elaswave.state.zero", "elaswave.integrations")
-    assert [name for name in loaded if name.startswith(others)] == []
+    others = tuple(
+        f"elaswave.{name}" for name in ("engines.pipeline", "engines.deepspeed", "state.zero", "integrations.")
+    )
+    assert [name for name in loaded if name.startswith(others)] == ["elaswave.integrations.catalogue"]
+
+
+FRAMEWORK = re.compile(
+    r"(?i:transformers|accelerate(?!d)|lightning|fabric|(?<![a-z])trl(?![a-z])|peft|deepspeed|torchtitan|automodel)|Trainer"
+)
+NAMES_OF_FRAMEWORKS = {  # `model.name = "deepspeed"` is stored in runs, and marks the jobs of that engine
+    "elaswave/core/member.py": {
+        "DEEPSPEED_MODEL_NAME",
+        "the DeepSpeed engine uses the built-in transport; leave this out",
+    },
+    "elaswave/launch/worker/unused_settings.py": {"DEEPSPEED_MODEL_NAME"},
+}
+
+
+def test_the_code_of_the_lower_layers_names_no_framework():
+    found = {}
+    for path in (path for name in ("base", "core", "launch", "script") for path in (PACKAGE / name).rglob("*.py")):
+        nodes = [*ast.walk(parse(path))]
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        fields = (field for node in nodes if node not in docstrings for _, field in ast.iter_fields(node))
+        if names := {str(field) for field in fields if isinstance(field, str | bytes) and FRAMEWORK.search(str(field))}:
+            found[name_of(path)] = names
+    assert found == NAMES_OF_FRAMEWORKS, "put it into integrations/catalogue.py"
 
 
 def test_the_tests_have_no_packages_and_no_two_files_of_one_name():

@@ -5,7 +5,7 @@ from typing import Any
 
 from elaswave.errors import ConfigError, NotElastic
 
-AUTO = "auto"  # in a DeepSpeed config: the framework fills in its own value
+AUTO = "auto"  # in a framework's config: the framework fills in its own value
 NOT_SUPPORTED = "has no counterpart in elastic training"
 TRUTH = dict.fromkeys(("1", "true", "yes", "y", "on"), True) | dict.fromkeys(("0", "false", "no", "n", "off"), False)
 

@@ -3,7 +3,7 @@
 What follows depends on the work that has failed, also in scripts that import ElasWave:
 
 - Inspecting the script's variables between steps: new workers replay those steps, and don't skip them.
-- Encoding an entry of a Trainer's log that is no data, such as a figure: new workers get None. Arrays and tensors
+- Encoding an entry of a framework's log that is no data, such as a figure: new workers get None. Arrays and tensors
   arrive.
 - Recording a step's events: the job goes on without them.
 - Storing the script's variables in a checkpoint: it is written without them, and the resumed run says so again.

@@ -28,7 +28,8 @@ from elaswave.integrations.trial.probe import PLAN_VARIABLE, Measurement, read_m
 from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.fork_server import ForkServer, can_fork
-from elaswave.launch.agent.worker_process import USES_FORK_SERVER, without_own_settings
+from elaswave.launch.agent.program import USES_FORK_SERVER
+from elaswave.launch.agent.worker_process import without_own_settings
 from elaswave.launch.command import Command, program_words
 from elaswave.launch.launch_settings import (
     CHECKPOINT_VARIABLE_PREFIX,

@@ -135,6 +135,13 @@ def data_sources(config: Config) -> list[tuple[str, str, str]]:
     return [(key, task.source, task.path) for key, task in (("data.path", config.data), *switches)]
 
 
+def names_user_code(config: Config) -> bool:
+    """Return whether a config names a class or function of the user's, as `package.module:name`."""
+    sources = [source for _, source, _ in data_sources(config)]
+    parts = [config.model.name, config.optimizer.name, config.optimizer.scheduler, *sources]
+    return any(":" in name for name in (*parts, *config.run.loggers, *config.run.callbacks))
+
+
 def read_toml(path: Path, option: str) -> dict[str, Any]:
     """Read a TOML file. Raises ConfigError, which names the `option` that has given the path, and any wrong line."""
     text = ""

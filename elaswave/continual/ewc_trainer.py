@@ -23,7 +23,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.transformers import Trainer
 from elaswave.job import loop_of
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 KEY = "ewc"  # in the state of an optimizer
 MEASURING_ARGUMENTS: Mapping[str, Any] = {

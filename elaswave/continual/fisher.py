@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -27,8 +27,11 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.continual.shards import local, optimized, placed_like
 from elaswave.engines.pipeline.execution.modules import evaluating
+from elaswave.engines.selection import loop_of
 from elaswave.errors import ConfigError
-from elaswave.job import Job, loop_of
+
+if TYPE_CHECKING:  # a config's job doesn't load the handle of scripts
+    from elaswave.job import Job
 
 
 class Fisher:
@@ -94,7 +97,7 @@ class Fisher:
 
     def measure(
         self,
-        job: Job,
+        job: "Job",
         samples: Any,
         loss: Callable[[Any], Tensor],
         *,
@@ -127,7 +130,7 @@ class Fisher:
                     step.log(loss=of_sample)
                 self.absorb(job, len(step.batches) / num_samples)
 
-    def _keep_in(self, job: Job) -> None:
+    def _keep_in(self, job: "Job") -> None:
         """Have the job keep the importances, and sum the gradients of all measured parameters.
 
         A job sums only the gradients of its optimizers' parameters, so the others get an optimizer that never steps.
@@ -164,7 +167,7 @@ class Fisher:
             parameters[name].requires_grad_(is_trained)
 
     @torch.no_grad()
-    def absorb(self, job: Job, factor: float) -> None:
+    def absorb(self, job: "Job", factor: float) -> None:
         """Add a step's squared gradients, times `factor`, to the importances, and discard all gradients.
 
         Call it after the step's batches. No optimizer gets a gradient.
@@ -224,7 +227,7 @@ def resting_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimiz
     return torch.optim.SGD([*parameters], lr=0.0)
 
 
-def backward_squared(job: Job, loss: Tensor) -> None:
+def backward_squared(job: "Job", loss: Tensor) -> None:
     """Run a backward pass that adds the squares of its gradients to `.grad`, before any sum over workers."""
     if loss.numel() != 1:
         raise ConfigError("loss", f"of shape {tuple(loss.shape)}", "must be one number for the sample")

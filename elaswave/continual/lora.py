@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from elaswave.continual.fisher import Penalty
 from elaswave.continual.shards import local, optimized, placed_like, unsharded
 from elaswave.errors import ConfigError
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 _LAYERS = (lora.Linear, lora.Embedding, lora.Conv1d, lora.Conv2d, lora.Conv3d)
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 
 def local(tensor: Tensor) -> Tensor:

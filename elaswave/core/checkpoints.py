@@ -18,9 +18,9 @@ from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, WorkersDiffer
-from elaswave.launch import write_sandbox
 from elaswave.launch.command import Command, short_path, tell_user
 from elaswave.launch.stop_deadline import StopEstimate
+from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.event_fields import Error
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp
@@ -74,7 +74,7 @@ class Checkpoints(CheckpointWriter):
         self._job_folder = checked_folder(config, run_folder)
         if self._config.folder and self._job_folder is not None and not folders.is_remote(self._job_folder):
             # A restarted worker must see the job's checkpoints as they are now, not as they were at the start.
-            write_sandbox.file_history.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
+            sandbox_hooks.active.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False

@@ -22,7 +22,7 @@ from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ConfigError
-from elaswave.launch import write_sandbox
+from elaswave.launch.worker import sandbox_hooks
 from elaswave.state.checkpoint import folders, remote, storage
 from elaswave.state.checkpoint.storage import Abilities
 
@@ -175,7 +175,7 @@ class FolderTrial:
         whereabouts = self._member.client.node_id, self._host
 
         def try_each() -> None:
-            with write_sandbox.outside_of_sandbox():  # a resumed run replays its steps in there
+            with sandbox_hooks.active.outside_of_sandbox():  # a resumed run replays its steps in there
                 for folder in to_try:
                     abilities = storage.try_folder(folder.path)
                     mark = self._write_marker_file(folder.marks) if leaves_marks else ""
@@ -253,7 +253,7 @@ class FolderTrial:
     def _remove_marker_files(self) -> None:
         marks, self._marks = self._marks, []
         for mark in marks:
-            with suppress(OSError), write_sandbox.outside_of_sandbox():
+            with suppress(OSError), sandbox_hooks.active.outside_of_sandbox():
                 mark.unlink()
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ These things are compared:
 - `[model]`, `[data]`, `[training]`, `[optimizer]`, `[parallelism]`, `[snapshot]` and `[checkpoint]`. `elaswave launch`
   keeps using the run folder's `started.toml`, so an edit of the config changes nothing there.
 
-Jobs of DeepSpeed's engine compare releases and the engine's own settings.
+Jobs of a framework's own engine compare releases and the engine's own settings.
 """
 
 import ast
@@ -125,7 +125,7 @@ def _normalized(name: str) -> str:
 
 
 def is_secret(name: str) -> bool:
-    """Return whether a word of a name marks a secret, also in Hydra's and Lightning's forms, such as `+hub.token`."""
+    """Return whether a word of a name marks a secret, also in forms such as Hydra's `+hub.token`."""
     return not SECRET.isdisjoint(re.split(r"[_.+]", _normalized(name)))
 
 

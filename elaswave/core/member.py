@@ -32,7 +32,6 @@ from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
 from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed, Faulty
-from elaswave.integrations.unedited import first_use
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.worker import arrival, exit_report, successor
 from elaswave.launch.worker.exit_report import exit_status_of, report_of, this_worker
@@ -108,7 +107,7 @@ class Member:
             probe: a hook that may inject a fault at each part of a step or phase of a recovery.
             membership: what this process has kept from the script's previous training, if any.
         """
-        first_use.note_joined()
+        arrival.on_join()
         self.config = config
         self.client = client
         self.mesh = mesh

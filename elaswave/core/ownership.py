@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.log import log
 from elaswave.base.topology import machines
-from elaswave.launch import write_sandbox
+from elaswave.launch.worker import sandbox_hooks
 from elaswave.state.checkpoint import folders, lease
 from elaswave.state.checkpoint.lease import RECORDS_FOLDER, Lease, NotOwner
 
@@ -69,7 +69,7 @@ class Ownership:
         records = records_of_framework(folder)
         if file_pattern:
             records = records.with_name(f"{records.name}-{zlib.crc32(os.fsencode(file_pattern)):08x}")
-        if self._has_rank and records not in self._folders:  # a further Trainer in one job
+        if self._has_rank and records not in self._folders:  # a framework's further training in one job
             self._start(records, folder)
         self._folders[records] = folder
         return records
@@ -108,7 +108,7 @@ class Ownership:
 
         Errors of the storage are ignored, and left to the framework.
         """
-        for held in () if self._stopping.is_set() or write_sandbox.is_sandboxed() else self._threads:
+        for held in () if self._stopping.is_set() or sandbox_hooks.active.is_sandboxed() else self._threads:
             with suppress(OSError):
                 held.confirm()
 
@@ -135,7 +135,7 @@ class Ownership:
         It takes or confirms the lease, sets `tried`, and then renews it. If another job takes the folder, that is
         reported as an error which ends this job.
         """
-        with write_sandbox.outside_of_sandbox():  # a resumed run replays its steps in there
+        with sandbox_hooks.active.outside_of_sandbox():  # a resumed run replays its steps in there
             try:
                 with suppress(OSError):
                     if self._renews:

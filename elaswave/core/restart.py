@@ -22,10 +22,9 @@ from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable
-from elaswave.launch import write_sandbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
-from elaswave.launch.worker import arrival
+from elaswave.launch.worker import arrival, hidden_output, sandbox_hooks
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import GOES_BACK, Recorder
@@ -134,7 +133,7 @@ class Restart:
         member.recorder.emit(Left, step=member.step, reason=GOES_BACK)
         member.client.close()
         member.recorder.close()
-        write_sandbox.show_output()
+        hidden_output.show_output()
         os._exit(EXIT_GOES_BACK)
 
     def after_lost_state(self, error: Unrecoverable) -> NoReturn:
@@ -186,7 +185,7 @@ class Restart:
         except OSError:
             raise error from None
         if origin is None:
-            write_sandbox.file_history.forget_training(training)
+            sandbox_hooks.active.forget_training(training)
         if is_first:
             where = f"the checkpoint of step {step}" if step else "its beginning, as it has written no checkpoint"
             who = f"training {training + 1}" if training else "the job"

@@ -12,7 +12,7 @@ from elaswave.core import interim
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
-from elaswave.launch.worker import arrival, exit_report, foreign_launcher
+from elaswave.launch.worker import exit_report, foreign_launcher
 from elaswave.reports import sinks as extras
 from elaswave.reports.console import PlainProgress
 from elaswave.reports.sinks import (
@@ -41,7 +41,6 @@ def connect_to_launcher() -> None:
     foreign_launcher.refuse_separate_copies()
     bootstrap.die_with_parent()
     exit_report.install()
-    arrival.sandbox_if_successor()
     if folder := os.environ.get(RUN_FOLDER_VARIABLE):
         if training := interim.next_training():
             # Each later training of the script gets its own run folder, and its own W&B run.

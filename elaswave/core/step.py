@@ -21,8 +21,8 @@ from elaswave.core.main_worker import restart_with_main_worker
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
-from elaswave.launch import mailbox, write_sandbox
-from elaswave.launch.worker import successor
+from elaswave.launch import mailbox
+from elaswave.launch.worker import arrival, sandbox_hooks, successor
 from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.events import StepPart
 from elaswave.run.run_folder import end_probation
@@ -42,8 +42,8 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
     try:
         member.engine.prepare()
         take_rank(member)
-        write_sandbox.end()
-        write_sandbox.file_history.begin_training(member.training_index)
+        arrival.take_part()
+        sandbox_hooks.active.begin_training(member.training_index)
         if successor.is_successor():
             successor.request_successor()
         member.engine.begin()

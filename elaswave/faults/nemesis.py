@@ -11,7 +11,6 @@ from elaswave.base.log import log
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
 from elaswave.faults.orders import claim, ranks_hit, send_order
 from elaswave.faults.scenario import Scenario
-from elaswave.launch.unedited.gates import close_gate
 from elaswave.reports.ranks import RankState
 from elaswave.reports.state import RunState
 from elaswave.run import event_fields
@@ -138,6 +137,8 @@ class Nemesis:
 
         An unedited script waits at such a gate until the fault has come, so that it can't run past the fault's step.
         """
+        from elaswave.launch.unedited.gates import close_gate  # late, as the workers of a config import this module
+
         for number, fault in enumerate(self.scenario.fault):
             name = f"{self.name}{number}"
             if fault.timed or not fault.inside:

@@ -6,7 +6,7 @@ launchers through their mailboxes, and all others through a file in the run fold
 that the scheduler would still allow.
 
 The workers ask for twice the time that a step and the last checkpoint took together. Once the stop's own save has
-begun, they ask for `leave_timeout_s` plus half of `elasticity.collective_timeout_s`, 320 s by default. The Trainer's
+begun, they ask for `leave_timeout_s` plus half of `elasticity.collective_timeout_s`, 320 s by default. A framework's
 sharded checkpoints are timed, too, but not the saves that a script writes itself.
 """
 

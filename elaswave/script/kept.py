@@ -20,6 +20,7 @@ from elaswave.script.module_tree import ModuleTree
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import rng_resharding, states
 from elaswave.state.numerics.digests import Digests, digest_of_all, flat
+from elaswave.state.sharded_leaves import is_sharded
 
 LOOSE = "loose"
 TRAINED = "trained"
@@ -87,11 +88,6 @@ class KeptGenerator:
 def clear_gradients(parameters: Iterable[torch.Tensor]) -> None:
     for parameter in parameters:
         parameter.grad = None
-
-
-def is_sharded(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor is a DTensor, of which each worker has only its local shard."""
-    return type(tensor).__name__ == "DTensor"
 
 
 def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:

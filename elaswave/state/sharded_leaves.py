@@ -13,6 +13,11 @@ MARK_TAG = "elaswave.rows"  # begins the tuple that stands for a sharded tensor;
 WHOLE = -1
 
 
+def is_sharded(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a DTensor, of which each worker has only its local shard."""
+    return type(tensor).__name__ == "DTensor"
+
+
 class ShardedLeaf(NamedTuple):
     """Describes a sharded tensor in a state. The leaves of a state are often hashed."""
 

@@ -1,7 +1,9 @@
 """`elaswave launch` and `elaswave demo` with the real trainer: the same bits through a kill, and nothing left behind,
 however they end."""
 
+import json
 import os
+import re
 import select
 import signal
 import sys
@@ -12,6 +14,7 @@ import pytest
 from support.agents import END_S, LOOK_S, processes_of
 from support.terminal import CTRL_C, HIDES_CURSOR, SHOWS_CURSOR, Terminal
 from support.torchrun_job import CONFIG, ROOT, STEPS, TrainJob
+from support.training import wait_until
 
 from elaswave.base.clock import Deadline
 
@@ -60,7 +63,7 @@ class Session:
         left_out = ("ELASWAVE_", "PET_", "COLUMNS", "LINES")  # the last two would override the terminal's size
         environment = {name: value for name, value in os.environ.items() if not name.startswith(left_out)}
         environment |= {
-            "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}",
+            "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}:{self.place}",
             "PACED_UNTIL": str(self.place / "hurry"),
             "MARK": str(self.place),
         }
@@ -123,9 +126,40 @@ def test_ctrl_c_at_any_time_leaves_nothing_behind(session: Session, command: Seq
     check_interrupted(session, terminal)
 
 
-def test_a_second_ctrl_c_ends_at_once(session: Session):
+LISTS_MODULES = """
+import json, os, signal, sys, threading
+
+def write(*_):
+    files = {name: module.__file__ for name, module in [*sys.modules.items()] if name.startswith("elaswave")}
+    with open(f"{os.getpid()}.partial", "w") as file:
+        json.dump(files, file)
+    os.rename(file.name, f"{os.getpid()}.modules")
+    threading.Event().wait()  # so the step never ends, and one Ctrl-C doesn't stop the job
+
+signal.signal(signal.SIGPROF, write)
+"""
+OF_SCRIPTS = (
+    r"elaswave\.(script|integrations|engines\.(loop|sharded)|launch\.(unedited|write_sandbox|restarts\.(agent|worker)))"
+)
+
+
+def check_only_the_core_is_loaded(place: Path) -> None:
+    workers = [pid for pid, command in processes_of(str(place)).items() if " -u -m elaswave.train" in command]
+    assert len(workers) >= 3
+    for pid in workers:
+        os.kill(pid, signal.SIGPROF)
+        wait_until((listing := place / f"{pid}.modules").exists)
+        files = json.loads(listing.read_text())
+        assert [name for name in files if re.match(OF_SCRIPTS, name)] == []
+        assert sum(Path(file).read_text().count("\n") for file in files.values()) < 60_000
+
+
+def test_workers_load_only_the_core_and_a_second_ctrl_c_ends_at_once(session: Session):
+    (session.place / "configs/train/gpt_tiny.toml").write_text(ENDLESS)
+    (session.place / "sitecustomize.py").write_text(LISTS_MODULES)
     terminal = session.run(*COMMANDS["launch"], "--elasticity.leave_timeout_s=60")
-    terminal.wait_text(r"step \d\d/", TIMEOUT_S)
+    terminal.wait_text(r"step \d\d+/", TIMEOUT_S)
+    check_only_the_core_is_loaded(session.place)
     terminal.type(CTRL_C)
     terminal.wait_text("repeat it to stop at once", TIMEOUT_S)
     terminal.type(CTRL_C)

@@ -33,7 +33,7 @@ from elaswave.script.loop.steps.step import Step
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.variables import objects
 
-COUNTED_MODULES = re.compile(r"(elaswave(?!\.launch\.write_sandbox)|torch)\b")
+COUNTED_MODULES = re.compile(r"(elaswave(?!\.launch\.(write_sandbox|worker\.hidden_output))|torch)\b")
 """Calls in other packages depend on paths, variables and the processor; those of the write sandbox on the kernel."""
 
 

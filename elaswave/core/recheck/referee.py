@@ -15,7 +15,7 @@ What is compared, and when:
   optimizer is on CPUs and has hooks of the script's.
 - Those of a pipeline: every `snapshot.scrub_steps`, with `snapshot.mode = "gradient"`.
 
-DeepSpeed's engine has no check.
+A framework's own engine has no check.
 """
 
 import socket

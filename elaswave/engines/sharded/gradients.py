@@ -10,11 +10,11 @@ from elaswave.communicator.group import Group
 from elaswave.config import Numerics
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums, axes_with_direct_sends
 from elaswave.errors import PeerLost
-from elaswave.script.kept import is_sharded
 from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX
 from elaswave.script.loop.gradients.sums import Gradients
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.sums import Sums
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

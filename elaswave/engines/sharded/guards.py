@@ -15,7 +15,7 @@ from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import all_dtensors, is_watched, memory_of, point_to, watch_use
 from elaswave.engines.sharded.fsdp.units import name_of_module
 from elaswave.errors import LaunchError, NotElastic, with_remedy
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.kept import ShardedKept

@@ -19,8 +19,8 @@ from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.shard_versions import ShardVersion
-from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
+from elaswave.state.sharded_leaves import is_sharded
 
 MARGIN = 1.5  # on the growth of the shards, for the optimizer's temporaries, padding and fragmentation
 UNMEASURED_SHARE = 0.02  # of a device's memory, which counts as free until a step has shown its peak

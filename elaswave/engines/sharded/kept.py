@@ -16,10 +16,10 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import Kept
 from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, Piece, form_of, whole_piece
-from elaswave.state.sharded_leaves import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf, is_sharded
 
 
 class ShardedKept(Kept):

@@ -15,9 +15,8 @@ from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, free_parameter, kinds_of
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.split_state import split_state
-from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
-from elaswave.state.sharded_leaves import ShardedLeaf, is_mark, replace_marks
+from elaswave.state.sharded_leaves import ShardedLeaf, is_mark, is_sharded, replace_marks
 
 
 def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torch.device) -> None:

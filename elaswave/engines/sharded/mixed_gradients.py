@@ -27,7 +27,7 @@ from elaswave.engines.sharded.fsdp.in_place import end_passes
 from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

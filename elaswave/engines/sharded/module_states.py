@@ -14,7 +14,7 @@ from torch import nn
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.master_weights import showing_masters
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 STATE_HOOKS = Patch(
     name="state-hooks",

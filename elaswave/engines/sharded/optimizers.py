@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
 from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
 from elaswave.engines.sharded.fsdp.plain_optimizers import plain_parameters, plain_states, sharded_state
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 from elaswave.state.state_copies import copy_state, map_either
 
 

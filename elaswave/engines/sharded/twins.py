@@ -14,9 +14,9 @@ from torch import nn
 from elaswave.engines.sharded.flat_shards import LocalShards
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
-from elaswave.script.kept import is_sharded
 from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, flat
+from elaswave.state.sharded_leaves import is_sharded
 
 Numbers = Mapping[Hashable, int]  # by `memory_of` a sharded tensor: its place in a state
 STRIDE_MAX = 16  # twins of one in so many parameters fit in the memory that the gradient sums have left

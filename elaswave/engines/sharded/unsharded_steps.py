@@ -32,10 +32,9 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers import shard_state
 from elaswave.engines.sharded.quantized_optimizers import Quantizer, quantizer_of
 from elaswave.errors import NotElastic
-from elaswave.script.kept import is_sharded
 from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
 from elaswave.state import states
-from elaswave.state.sharded_leaves import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf, is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

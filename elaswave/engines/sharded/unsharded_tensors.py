@@ -22,8 +22,8 @@ from elaswave.engines.sharded.fsdp.unit_collectives import AllGather
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.errors import NotElastic
 from elaswave.script.assigned import assigned
-from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

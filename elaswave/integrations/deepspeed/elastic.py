@@ -22,8 +22,9 @@ from elaswave.engines.deepspeed.checkpoints import check_folder
 from elaswave.engines.deepspeed.settings import Batch, batch_of, check_engine, read
 from elaswave.engines.deepspeed.training import Build, Training
 from elaswave.faults.injector import open_probe
+from elaswave.handles import Handle
 from elaswave.integrations.interface import launched
-from elaswave.job import Handle
+from elaswave.launch.write_sandbox.entry import sandbox_if_successor
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.threads import pin_threads
 
@@ -65,6 +66,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     """
     deepspeed_settings = read(settings)
     check_engine(deepspeed_settings)
+    sandbox_if_successor()
     session.connect_to_launcher()
     config = config or Config()
     device_type = engine.device_type_for(config.training.device)

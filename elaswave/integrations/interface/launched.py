@@ -48,6 +48,7 @@ from elaswave.launch.worker.arrival import hidden_variables, initial_workers, st
 from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker, this_worker
 from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
 from elaswave.launch.worker.node_client import LOCAL_RANK
+from elaswave.launch.write_sandbox.entry import sandbox_if_successor, wait_for_first_step
 from elaswave.run.run_folder import current_run_folder, has_begun
 from elaswave.script.loop.checks.hints import Hints
 from elaswave.script.loop.steps.shared_batches import has_process_group
@@ -101,7 +102,7 @@ def hide_launcher() -> None:
     if not has_launcher() or is_launcher_hidden():
         return
     marks.note_elastic()
-    arrival.sandbox_if_successor()
+    sandbox_if_successor()
     successor.setup.is_explicit |= elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT
     device_index = hide_other_gpus()
     hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
@@ -327,7 +328,7 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     lock_path.parent.mkdir(exist_ok=True)
     begun = lock_path.with_name(f"begun-{lock_path.name}")  # the lock's own file exists before anyone holds the lock
     if arrival.is_spare():  # it is sandboxed, and could not do the work for the others
-        arrival.wait_for_first_step()
+        wait_for_first_step()
     if is_worker() and hidden_variables.get("GROUP_RANK") == "0":
         _let_main_go_first(begun, run)
     why_late = f"another process still prepares data after {patience_s:g} s; prepare it before the job starts"

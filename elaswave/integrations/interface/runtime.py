@@ -18,7 +18,7 @@ from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES, EVALUATION
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import Kept
 from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.legacy.older_runs import planned_steps
 from elaswave.script.loop.checkpoints.position import Position, go_on, position_for_framework
@@ -36,6 +36,7 @@ from elaswave.script.variables.objects import class_of_script
 from elaswave.script.variables.undo import is_plain
 from elaswave.state.checkpoint import folders
 from elaswave.state.numerics.digests import digest_of_all, flat
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

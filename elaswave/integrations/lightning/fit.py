@@ -35,9 +35,9 @@ from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.launch.worker.arrival import has_one_node
-from elaswave.script.kept import is_sharded
 from elaswave.script.legacy.corrections import SANITY_KEY
 from elaswave.script.variables.undo import Undo
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy

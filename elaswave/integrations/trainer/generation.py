@@ -18,7 +18,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.integrations.trainer.steps import StepAbandoned
 from elaswave.job import Job, loop_of
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 
 @dataclass(slots=True)

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from elaswave.launch import write_sandbox
+from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
 from elaswave.launch.write_sandbox.folder import files_in
-from elaswave.launch.write_sandbox.process import FOLDER_VARIABLE
 
 TENSORS = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\x00{4}\{"', re.DOTALL)
 """The beginning of a file of `torch.save`, which distributed checkpoints use too, or of safetensors."""

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from elaswave.base.patches import Patch
 from elaswave.integrations.unedited import frameworks
+from elaswave.launch.worker import arrival
 from elaswave.launch.worker.exit_report import is_worker
 from elaswave.launch.worker.import_hooks import AfterImport
 
@@ -57,10 +58,11 @@ def watch() -> None:
     global _is_undecided
     if is_worker():
         _is_undecided = True
+        arrival.on_join = _note_joined
         AfterImport([entry.module for entry in ENTRIES], _watch_module).begin()
 
 
-def note_joined() -> None:
+def _note_joined() -> None:
     """Stop watching, as the script has joined a job: the frameworks' classes stay as they are."""
     global _is_undecided
     _is_undecided = False

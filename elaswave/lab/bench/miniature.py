@@ -23,7 +23,7 @@ from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
 from elaswave.lab.bench.jobs import STOP_TIMEOUT_S
 from elaswave.launch import bootstrap
-from elaswave.launch.agent.fork_server import AdoptedProcess, ForkServer
+from elaswave.launch.agent.fork_server import SCRIPT_MODULES, AdoptedProcess, ForkServer
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.mailbox import Mailbox
@@ -54,7 +54,7 @@ class Starter:
         trainer = StartedScript(
             ["-m", TRAINER_MODULE, "--config", os.devnull]
         )  # without a config, the trainer's parser would print an error
-        self._server = self._start_server(trainer, [STACKS, *modules])
+        self._server = self._start_server(trainer, [*SCRIPT_MODULES, STACKS, *modules])
 
     def _start_server(self, script: StartedScript, modules: Sequence[str]) -> ForkServer:
         return ForkServer(script, modules, self._environment)

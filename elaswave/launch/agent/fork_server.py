@@ -11,8 +11,8 @@ end what the workers have started: they die with the agent, but their own proces
 
 A forked worker sees the same arguments, environment, folder and random numbers as a new process. A worker also gets its
 own interpreter if the script's name doesn't end in `.py`, with torchrun's `--no-python`, or with
-`ELASWAVE_FORK_SERVER=0`. Lightning reads its rank on import, so each worker imports it, and the packages that require
-it.
+`ELASWAVE_FORK_SERVER=0`. A framework may read its rank on import. Then each worker imports it, and the packages that
+require it.
 """
 
 import atexit
@@ -38,12 +38,13 @@ from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.patches import Patch
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import fork_with_threads, is_readable, kill_session, parent_pid
-from elaswave.launch import bootstrap, write_sandbox
+from elaswave.launch import bootstrap
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.started_script import PYTHON, UNKNOWN_VARIABLE, StartedScript
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
-from elaswave.launch.worker import exit_report, late_compiler
+from elaswave.launch.worker import exit_report, hidden_output, late_compiler
 from elaswave.launch.worker.exit_report import NODE_SOCKET
+from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
 
 FORK_SERVER = Patch(
     name="fork-server",
@@ -59,11 +60,16 @@ FORK_SERVER = Patch(
 
 PRELOADED_MODULES = (
     "torch",
-    "elaswave.job",
-    "elaswave.engines.loop.engine",
+    "elaswave.handles",
+    "elaswave.core.session",
+    "elaswave.core.joining",
+    "elaswave.faults.injector",
     "elaswave.engines.pipeline.handles",
     "elaswave.engines.pipeline.models.build",
 )
+"""What every worker needs, also that of a config."""
+SCRIPT_MODULES = ("elaswave.launch.unedited.hooks", "elaswave.job", "elaswave.engines.loop.engine")
+"""What the workers of scripts need besides."""
 EARLY_PREFIXES = (
     *("FX_", "KINETO_", "PYTHON", "PYTORCH_", "TORCH"),
     *("ATEN_", "DNNL_", "GOMP_", "KMP_", "MKL_", "OMP_", "ONEDNN_", "OPENBLAS_"),
@@ -128,7 +134,8 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
     finally:
         os.environ.__class__ = plain_class
     # `NODE_SOCKET` may differ in a worker: `become_worker` repeats what the imports do with it.
-    return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})
+    # So may the sandbox's folder: it counts at an import only in the process that has created it.
+    return frozenset(_WatchedEnvironment.names - {NODE_SOCKET, FOLDER_VARIABLE})
 
 
 def keep_unions_as_written() -> None:
@@ -137,7 +144,7 @@ def keep_unions_as_written() -> None:
     The cache takes `Union[int, float]` for `Union[float, int]` if that was used shortly before.
 
     What was used shortly before differs in a fork, where many modules are imported already. Parsers try the types in
-    order: LightningCLI would read a limit of 1 batch as 1.0, which means all.
+    order: a framework's parser would read a limit of 1 batch as 1.0, which means all.
 
     A name in quotes has no order, and stays cached: torch subscripts one in each `record_function`.
     """
@@ -258,7 +265,7 @@ def exit_as_python_would(error: BaseException | None) -> NoReturn:
             status = chosen_exit.code if isinstance(chosen_exit.code, int) else 1
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    write_sandbox.flush_streams()
+    hidden_output.flush_streams()
     ctypes.CDLL(None).fflush(None)
     if type(error) is KeyboardInterrupt:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -449,7 +456,7 @@ class ForkServer:
         self._output = output
         self._setup = {
             "words": list(script.words),
-            "script_modules": list(script.imports.modules),
+            "script_modules": [*(() if script.is_config else SCRIPT_MODULES), *script.imports.modules],
             "script_variables": sorted(script.imports.variables),
             "extra_modules": list(extra_modules),
         }

@@ -15,7 +15,6 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed.elastic.multiprocessing.api as processes
-import torch.distributed.launcher.api as launcher
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
@@ -23,7 +22,6 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Subpro
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.gpus import VISIBLE
 from elaswave.base.log import agent_log
-from elaswave.base.patches import Patch
 from elaswave.base.topology import View
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import spot, write_sandbox
@@ -32,8 +30,8 @@ from elaswave.launch.agent.join_lines import join_line, without_stateless
 from elaswave.launch.agent.local_ranks import Rank
 from elaswave.launch.agent.local_workers import LocalWorkers
 from elaswave.launch.agent.output import WaitNotice
-from elaswave.launch.agent.started_script import PYTHON
-from elaswave.launch.agent.worker_process import Program, WorkerProcess
+from elaswave.launch.agent.program import Program
+from elaswave.launch.agent.worker_process import WorkerProcess
 from elaswave.launch.stop_deadline import StopDeadline, stop_timeout_s
 from elaswave.launch.worker import notices
 from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpus_of_ranks
@@ -43,20 +41,6 @@ from elaswave.run.run_folder import current_run_folder
 
 if TYPE_CHECKING:
     from elaswave.launch.agent.rendezvous import ElasticRendezvous
-
-TORCHRUN_AGENT = Patch(
-    name="torchrun-agent",
-    replaces=(
-        "torch.distributed.launcher.api:LocalElasticAgent",
-        "torch.distributed.elastic.multiprocessing.api:get_subprocess_handler",
-    ),
-    reason=(
-        "torchrun's agent restarts all workers when one fails; this one replaces that worker. With a torch that "
-        "lacks a name of `torch_contract.py`, it isn't used."
-    ),
-    tested="torch",
-    switch="`ELASWAVE_FORCE_SUPERVISE=1`: torch's agent stays, and each worker gets a supervisor.",
-)
 
 EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
 WAIT_FOR_OTHERS_S = (
@@ -80,17 +64,11 @@ class PerRankContext(SubprocessContext):
 class ElasticAgent(LocalElasticAgent):
     """torchrun's local agent, changed to replace single workers and to leave the job at a signal."""
 
-    def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
-        """Set up torch's agent, read the workers' script, and start the fork server that imports for them.
-
-        With `--run-path`, the script is started as a Python command instead of as a function.
-        """
+    def __init__(self, program: Program, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
+        """Set up torch's agent for the workers' `program`, whose fork server is importing already."""
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
-        if self._handler.flags.run_path:  # torch would call a function, and end all workers when one fails
-            spec.entrypoint, *options = PYTHON
-            spec.args = (*options, *spec.args)
         super().__init__(spec, *args, **kwargs)
-        self._program = Program([str(word) for word in (spec.entrypoint, *spec.args)])
+        self._program = program
         self._handler.local_world_size = spec.local_world_size
         self._notice = notices.Notice()
         self._notice_signals = notices.launcher_signals()
@@ -351,15 +329,3 @@ def _keeping_sighup_ignored() -> Iterator[None]:
     yield
     if is_ignored and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-
-
-def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent:
-    """Return ElasWave's agent if the rendezvous backend is `elaswave`, and torch's agent otherwise."""
-    agent_class = ElasticAgent if spec.rdzv_handler.get_backend() == "elaswave" else LocalElasticAgent
-    return agent_class(spec, *args, **kwargs)
-
-
-def install() -> None:
-    """Make torchrun use our agent; call this before `launch_agent` looks the class up."""
-    TORCHRUN_AGENT.check()
-    launcher.LocalElasticAgent = make_agent  # type: ignore[misc,assignment]

@@ -19,7 +19,8 @@ from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.launch import write_sandbox
 from elaswave.launch.agent.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
-from elaswave.launch.agent.worker_process import Program, WorkerProcess
+from elaswave.launch.agent.program import Program
+from elaswave.launch.agent.worker_process import WorkerProcess
 from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.restarts.policy import RestartHistory
 from elaswave.launch.worker import exit_report

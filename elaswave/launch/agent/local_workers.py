@@ -20,9 +20,9 @@ from elaswave.errors import LaunchError
 from elaswave.launch import write_sandbox
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.agent.output import WaitNotice
+from elaswave.launch.agent.program import Program
 from elaswave.launch.agent.script_errors import ScriptErrors
 from elaswave.launch.agent.spares import Spares
-from elaswave.launch.agent.worker_process import Program
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.launch.mailbox import Topic

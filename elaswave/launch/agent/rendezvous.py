@@ -86,12 +86,12 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         agent_log.warning("the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
     problems = torch_contract.problems()
     if not problems:
-        from elaswave.launch.agent import local_agent
+        from elaswave.launch.agent import agent_factory
 
         os.environ.pop(bootstrap.SUPERVISE, None)
         if params.max_nodes > 1 and not handler.has_parent_launcher:  # `elaswave run` has one node, whatever it allows
             os.environ[RANKS_PENDING] = "1"
-        local_agent.install()
+        agent_factory.install()
         gc.freeze()  # imported modules are never garbage: skipping them lets the agent exit faster
         return handler
     handler.is_supervised = True

@@ -28,11 +28,10 @@ from types import ModuleType
 
 from elaswave.base import linux, stacks
 from elaswave.base.plugins import framework_table
+from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.base.user_code import is_user_code
-from elaswave.config.loading import load_command
+from elaswave.config.loading import load_command, names_user_code
 from elaswave.errors import ConfigError
-from elaswave.integrations.trial import probe
-from elaswave.integrations.unedited import first_use, frameworks
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import (
     ATOMIC_SAVE,
@@ -41,20 +40,17 @@ from elaswave.launch.launch_settings import (
     RESUME_ARGS,
     RESUME_CHECK,
     TRAINER_MODULE,
-    UNPATCHED,
     is_switched_on,
 )
 from elaswave.launch.restarts import resumes
-from elaswave.launch.restarts.agent import stored_record
 from elaswave.launch.restarts.board import Board
-from elaswave.launch.restarts.worker import safe_restarts
-from elaswave.launch.unedited import marks, start_seed
 from elaswave.launch.worker import arrival, gpu_gate
 from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.unused_settings import script_arguments
 
 FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
+SANDBOX_ENTRY = "elaswave.launch.write_sandbox.entry"
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
 UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
@@ -88,6 +84,8 @@ class ScriptFacts:
     program: str  # its absolute path, or the name of a module
     copy_path: str  # of its text; empty for a module
     board_path: str
+    is_config: bool
+    needs_sandbox: bool  # it runs code of the user's
     uses_elaswave: bool
     uses_framework: bool
     creates_group: bool
@@ -101,6 +99,8 @@ class StartedScript:
 
     Attributes:
         is_known: the program is a module, or a file that could be read; anything else is left to Python.
+        is_config: the program trains a config, and no variable asks to treat it like a script. Its workers load nothing
+            that only serves scripts.
     """
 
     def __init__(self, words: Sequence[str]) -> None:
@@ -122,6 +122,8 @@ class StartedScript:
             self._text = text
             self.imports = _imports_of_script(words[0], text)
         self.is_known = bool(self._program)
+        is_watched = bool(os.environ.get(OWN_PROCESSES)) or TRIAL_VARIABLE in os.environ
+        self.is_config = self._program == TRAINER_MODULE and not is_watched
         self.name = os.path.basename(self._program)
         self._check_restart_settings()
 
@@ -137,8 +139,10 @@ class StartedScript:
     def board(self) -> Board:
         """The memory in which workers tell this agent of the script's steps and saves.
 
-        It is made at its first use, when the run folder is known.
+        It is made at its first use, when the run folder is known, and the fork server has been forked.
         """
+        from elaswave.launch.restarts.agent import stored_record
+
         if self._board is None:
             self._board = Board.create()
             self._board.reset(stored_record.first_record(self.words))
@@ -158,6 +162,8 @@ class StartedScript:
             program=self._program,
             copy_path=self._copy_path(),
             board_path=self.board.path,
+            is_config=self.is_config,
+            needs_sandbox=not self.is_config or SANDBOX_ENTRY in self.imports.modules,
             uses_elaswave=self.imports.uses_elaswave,
             uses_framework=self.imports.uses_framework,
             creates_group=self.imports.creates_group,
@@ -222,6 +228,8 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
             yield "elaswave.state.checkpoint.tensors"
         if config.training.activation_checkpointing:
             yield COMPILER
+        if names_user_code(config):
+            yield SANDBOX_ENTRY
 
 
 @cache
@@ -393,29 +401,67 @@ def _variable_name(node: ast.AST) -> str:
 
 
 def run(words: Sequence[str]) -> None:
-    """Run a worker's script or module as `python WORDS...` would.
+    """Run a worker's script or module as `python WORDS...` would."""
+    logging.getLogger("__main__").setLevel(logging.NOTSET)  # a fork of torchrun inherits the level of its logger
+    _print_whole_lines()
+    stacks.print_at_crash()
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
+    main.__annotations__ = {}
+    program = words[1] if words[0] == "-m" else os.path.abspath(words[0])
+    facts = _facts_about(program, os.environ)
+    if facts is not None and facts.is_config:
+        _prepare_config(words, needs_sandbox=facts.needs_sandbox)
+    else:
+        _prepare_script(words, facts)
+    if words[0] == "-m":
+        runpy._run_module_as_main(program)  # type: ignore[attr-defined]
+    else:
+        _run_file(program, main)
+
+
+def _prepare_config(words: Sequence[str], *, needs_sandbox: bool) -> None:
+    """Prepare this process to train a config.
+
+    A worker that comes late hides its output. It enters the write sandbox only if the config names code of the user's:
+    what ElasWave itself does at the start, any number of workers may do at any time.
+    """
+    if needs_sandbox:
+        from elaswave.launch.write_sandbox.entry import sandbox_if_late
+
+        sandbox_if_late()
+    else:
+        arrival.hide_output_if_late()
+    _set_arguments(words)
+    gpu_gate.install_with_torch()
+
+
+def _prepare_script(words: Sequence[str], facts: ScriptFacts | None) -> None:
+    """Prepare this process to run a script, or a module of the user's.
 
     A process that repeats what other workers have done enters the write sandbox first. A script that doesn't import
     elaswave gets the hooks that make it elastic.
     """
-    logging.getLogger("__main__").setLevel(logging.NOTSET)  # a fork of torchrun inherits the level of its logger
-    _print_whole_lines()
-    stacks.print_at_crash()
-    arrival.sandbox_if_late()
-    probe.install(words)
-    main = ModuleType("__main__")
-    sys.modules["__main__"] = main
-    main.__annotations__ = {}
+    from elaswave.launch.unedited import hooks
+
+    hooks.enter_sandbox_and_trial(words)
+    _set_arguments(words)
+    if facts is not None:
+        hooks.make_elastic_if_unedited(
+            facts.board_path,
+            uses_elaswave=facts.uses_elaswave,
+            uses_framework=facts.uses_framework,
+            creates_group=facts.creates_group,
+        )
+
+
+def _set_arguments(words: Sequence[str]) -> None:
+    """Set `sys.argv` and the first entry of `sys.path` as `python WORDS...` does."""
     if words[0] == "-m":
         sys.argv = script_arguments(["-m", *words[2:]])
-        _make_elastic_if_unedited(words[1])
-        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
     else:
         sys.argv = script_arguments(words)
         sys.path[0] = os.path.dirname(os.path.realpath(words[0]))
-        path = os.path.abspath(words[0])
-        _make_elastic_if_unedited(path)
-        _run_file(path, main)
 
 
 def _print_whole_lines() -> None:
@@ -442,28 +488,6 @@ def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None
         return None
     facts = ScriptFacts(**json.loads(environ[FACTS_VARIABLE]))
     return facts if facts.program == program else None
-
-
-def _make_elastic_if_unedited(program: str) -> None:
-    """Install the hooks that make an unedited script elastic, or that watch one which keeps its processes."""
-    facts = _facts_about(program, os.environ)
-    if facts is None:
-        return
-    # The job has failed in its first steps, and now runs as under torchrun.
-    if UNPATCHED in os.environ:
-        marks.create()
-        marks.note_group()
-        safe_restarts.install(facts.board_path)  # without it, a restart might overwrite the script's checkpoints
-        return
-    if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
-        gpu_gate.install_with_torch()
-    if facts.uses_elaswave and not os.environ.get(OWN_PROCESSES):
-        first_use.watch()
-    else:
-        if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
-            start_seed.install()
-        frameworks.install(uses_framework=facts.uses_framework, creates_group=facts.creates_group)
-        safe_restarts.install(facts.board_path)
 
 
 def _run_file(path: str, main: ModuleType) -> None:

@@ -1,6 +1,6 @@
 """What torchrun's flags mean to ElasWave. torchrun passes only some of them to a rendezvous backend.
 
-The others are read from its running `run(args)`, and not from the command line: `accelerate launch` has other flags,
+The others are read from its running `run(args)`, and not from the command line: a framework's launcher has other flags,
 and calls that function with what it has made of them and of its config.
 
 ## Options of torchrun

@@ -3,72 +3,28 @@
 Everything here runs in the agent's main thread, as the kernel kills a worker when the thread that started it ends.
 """
 
-import json
 import os
 import secrets
 import signal
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-import torch
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
 from elaswave.base.clock import Deadline
 from elaswave.base.device import WORKSPACE
-from elaswave.base.gpus import NODE_GPUS, GpuListing
-from elaswave.base.linux import require_memfd
 from elaswave.base.process_watch import wait_for_end
 from elaswave.base.processes import kill_session
 from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import copies, started_script
-from elaswave.launch.agent.fork_server import AdoptedProcess, ForkServer
-from elaswave.launch.agent.started_script import PYTHON, StartedScript
+from elaswave.launch.agent.program import Program, words_of
+from elaswave.launch.agent.started_script import PYTHON
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.launch_settings import HAS_SET_WORKSPACE, UNPATCHED
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited.marks import Marks
 from elaswave.launch.worker.exit_report import ERROR_FILE
-
-USES_FORK_SERVER = "ELASWAVE_FORK_SERVER"  # 0 starts an interpreter for every worker
-
-
-class Program:
-    """What the workers of this node run: torchrun's command, with the script as it was when the agent began.
-
-    The fork server begins its imports at once. It may be a fork of the agent, so create this before any thread.
-    """
-
-    def __init__(self, command: Sequence[str]) -> None:
-        """Read the script of torchrun's `command`, and start the fork server and the listing of the node's GPUs."""
-        require_memfd()
-        self.command_length = len(command)
-        self.script = StartedScript(_words_of(command))
-        has_fork_server = self.script.is_known and os.environ.get(USES_FORK_SERVER) != "0"
-        self._fork_server = ForkServer(self.script) if has_fork_server else None
-        self._gpu_listing = GpuListing() if torch.version.cuda else None
-
-    def variables(self) -> dict[str, str]:
-        """Return the environment variables that tell every worker about the script and the node's GPUs."""
-        gpus = [] if self._gpu_listing is None else self._gpu_listing.result()
-        return self.script.variables() | ({NODE_GPUS: json.dumps(gpus)} if gpus else {})
-
-    def fork(self, words: Sequence[str], env: Mapping[str, str], stdout: int, stderr: int) -> AdoptedProcess | None:
-        """Start `python -u WORDS...` within milliseconds; None if it needs an interpreter of its own."""
-        return None if self._fork_server is None else self._fork_server.fork(words, env, stdout, stderr)
-
-    def close(self) -> None:
-        if self._fork_server is not None:
-            self._fork_server.stop()
-            self._fork_server = None
-        if self._gpu_listing is not None:
-            self._gpu_listing.close()
-        self.script.close()
-
-
-def _words_of(command: Sequence[str]) -> Sequence[str]:
-    """Return the words of a command that follow `python -u`; none if it starts another program."""
-    return command[len(PYTHON) :] if tuple(command[: len(PYTHON)]) == PYTHON else ()
 
 
 def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
@@ -123,7 +79,7 @@ class WorkerProcess(SubprocessHandler):
             variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE, *self.mailbox.variables) if name in env}
             return copies.adopt(self._copy_connection, args, variables, stdout, stderr)
         wrapper = args[: len(args) - self._program.command_length]  # numactl, for torchrun's --numa-binding
-        words = _words_of(args[len(wrapper) :])
+        words = words_of(args[len(wrapper) :])
         if not words or not self._program.script.is_known:
             return super()._popen(args, env)
         if UNPATCHED in env:

@@ -1,5 +1,5 @@
 """Scripts that don't import elaswave, as their workers see them.
 
-`frameworks` makes scripts of transformers, Accelerate and Lightning elastic. Any other script keeps its own processes,
+`hooks` lets `integrations/unedited/` make the script of a framework elastic. Any other script keeps its own processes,
 as under torchrun, and `launch/restarts/` watches it. `marks` tells the agent which of the two it is.
 """

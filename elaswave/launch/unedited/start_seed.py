@@ -24,9 +24,9 @@ from elaswave.base import outages
 from elaswave.base.files import write_file
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.launch import mailbox, write_sandbox
+from elaswave.launch import mailbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.launch.worker import arrival
+from elaswave.launch.worker import arrival, hidden_output
 from elaswave.launch.worker.import_hooks import AfterImport
 
 START_SEED = Patch(
@@ -130,5 +130,5 @@ def _begin_again(seed: int, why: str) -> None:
             log.info(why)
     outages.attempt(lambda: write_file(folder / COMMON_SEED_FILE, str(seed), overwrites=False), None)
     if common_seed() not in (None, _own_seed) and mailbox.post(mailbox.Topic.BEGINS_AGAIN, True):
-        write_sandbox.flush_streams()
+        hidden_output.flush_streams()
         os._exit(EXIT_GOES_BACK)  # without the script's handlers, which might save an untrained model

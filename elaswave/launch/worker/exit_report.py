@@ -20,8 +20,9 @@ from elaswave import errors
 from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
-from elaswave.launch import bootstrap, mailbox, write_sandbox
+from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.worker import hidden_output
 from elaswave.launch.worker.refusal_text import refusal_text
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
@@ -122,7 +123,7 @@ def _reporting_hook(
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """Give the training a last chance to save, report the error, and exit with its status if it has one."""
-        write_sandbox.show_output()
+        hidden_output.show_output()
         error = _blamed_on_collective(_blamed_on_sums(error))
         # torch's process groups collect what hooks print, and lose it when one exits
         stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr
@@ -189,7 +190,7 @@ def exit_with(error: BaseException) -> None:
     except SystemExit as chosen_exit:
         status = chosen_exit.code
     finally:
-        write_sandbox.flush_streams()
+        hidden_output.flush_streams()
         os._exit(status if isinstance(status, int) else 1)
 
 

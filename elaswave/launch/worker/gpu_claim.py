@@ -9,7 +9,7 @@ takes no other. Parameters on another worker's GPU are refused.
 
 Where a standby waits:
 
-- The Trainer, Accelerate, Lightning: at its first use of the GPU, mostly when the model moves there. It has done its
+- A framework's script: at its first use of the GPU, mostly when the model moves there. It has done its
   imports, and holds its data and model in host memory.
 - These frameworks on GPUs of several kinds, or not of NVIDIA: at the import of the framework.
 - A script's own loop: in `job.device`, or in `elaswave.join` with a sharded model.

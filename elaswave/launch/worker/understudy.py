@@ -26,7 +26,7 @@ from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.log import worker_log
 from elaswave.base.processes import fork_with_threads
 from elaswave.launch import bootstrap, write_sandbox
-from elaswave.launch.worker import arrival
+from elaswave.launch.worker import arrival, hidden_output
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 ADOPTION_SOCKET = "ELASWAVE_ADOPTION_SOCKET"  # name of the socket at which the agent adopts copies
@@ -163,7 +163,7 @@ def _separate_from_original(
         ) and descriptor != agent_connection.fileno():
             stand_in, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
             peer.close()
-            write_sandbox.replace_descriptor(descriptor, stand_in.detach())
+            hidden_output.replace_descriptor(descriptor, stand_in.detach())
     for start, content in contents.items():
         write_sandbox.map_shared(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE)
         ctypes.memmove(start, content, len(content))

@@ -4,6 +4,8 @@ A spare or a new worker repeats what the other workers have done before: their `
 `open("log.csv", "w")`, their `torch.save` of weights that it doesn't have yet. It is sandboxed until it takes part.
 `base/kernels/seal.c` does the work, below Python, so that it holds for libraries in C and for child programs, too.
 
+`entry` decides which workers enter it. The core reaches it only through `launch/worker/sandbox_hooks.py`.
+
 Imports no torch, as a script may set variables before it does so.
 
 A sandboxed process removes and renames nothing. It writes to temporary stand-ins, which it can read back but not list.
@@ -12,13 +14,8 @@ torch's extensions, CUDA and the Hub. Before the training, missing files such as
 `descriptors` says what becomes of open files.
 """
 
-from elaswave.launch.write_sandbox.descriptors import (
-    map_shared,
-    move_to_ends,
-    open_descriptors,
-    reopen,
-    replace_descriptor,
-)
+from elaswave.launch.worker import sandbox_hooks
+from elaswave.launch.write_sandbox.descriptors import map_shared, move_to_ends, open_descriptors, reopen
 from elaswave.launch.write_sandbox.folder import (
     original_of,
     outside_of_sandbox,
@@ -32,12 +29,10 @@ from elaswave.launch.write_sandbox.process import (
     begin_copy,
     end,
     enter_whole_job,
-    flush_streams,
     for_whole_job,
     has_temporary_files,
     is_available,
     is_sandboxed,
-    show_output,
     tighten,
     watch_safetensors,
 )
@@ -50,7 +45,6 @@ __all__ = [
     "end",
     "enter_whole_job",
     "file_history",
-    "flush_streams",
     "for_whole_job",
     "has_temporary_files",
     "is_available",
@@ -63,9 +57,16 @@ __all__ = [
     "remove_abandoned_folders",
     "remove_history",
     "reopen",
-    "replace_descriptor",
     "shared_folder",
-    "show_output",
     "tighten",
     "watch_safetensors",
 ]
+
+sandbox_hooks.active = sandbox_hooks.SandboxHooks(
+    is_sandboxed=is_sandboxed,
+    outside_of_sandbox=outside_of_sandbox,
+    end=end,
+    leave_out=file_history.leave_out,
+    begin_training=file_history.begin_training,
+    forget_training=file_history.forget_training,
+)

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.heap import live_instances
+from elaswave.launch.worker.hidden_output import replace_descriptor
 from elaswave.launch.write_sandbox.folder import original_of
 
 BUFFERED_BINARY_TYPES = (io.BufferedWriter, io.BufferedRandom)
@@ -45,12 +46,6 @@ def open_descriptors() -> Iterator[tuple[int, os.stat_result]]:
             yield descriptor, os.fstat(descriptor)
         except OSError:  # the descriptor that `listdir` itself used is closed by now
             continue
-
-
-def replace_descriptor(descriptor: int, other: int) -> None:
-    """Let a descriptor stand for the file of another one, which is closed."""
-    os.dup2(other, descriptor, os.get_inheritable(descriptor))
-    os.close(other)
 
 
 def _flags(descriptor: int) -> int:

@@ -36,8 +36,8 @@ def original_of(path: str) -> Path | None:
 def compiler_caches(environ: Mapping[str, str]) -> list[str]:
     """Return the cache folders that a process may write to from within the write sandbox.
 
-    They are those of Triton, Inductor, torch's extensions, CUDA and the Hugging Face Hub. transformers downloads
-    kernels at the first `model.train()`, and takes others without a word if that fails.
+    They are those of Triton, Inductor, torch's extensions, CUDA and the Hugging Face Hub. A framework may download
+    kernels at the first `model.train()`, and take others without a word if that fails.
     """
     home = environ.get("HOME") or os.path.expanduser("~")
     caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"

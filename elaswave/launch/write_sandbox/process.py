@@ -5,15 +5,17 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial, wraps
+from functools import cache, wraps
 from pathlib import Path
 from typing import Any
 
 from elaswave.base.kernels import library
-from elaswave.base.log import terminal, worker_log
+from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
 from elaswave.errors import LaunchError
+from elaswave.launch.worker.hidden_output import STREAMS, hide_output, real_streams, replace_descriptor, show_output
 from elaswave.launch.worker.import_hooks import AfterImport, replace_everywhere
+from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
 from elaswave.launch.write_sandbox import descriptors
 from elaswave.launch.write_sandbox.folder import WHOLE_JOB_VARIABLE, SandboxFolder
 
@@ -36,9 +38,7 @@ SANDBOXED_SAFETENSORS = Patch(
     switch="None: without the write sandbox, processes that repeat code would overwrite the script's files.",
 )
 
-STREAMS = (1, 2)
-FOLDER_VARIABLE = "ELASWAVE_SEAL"  # `base/kernels/seal.c` reads these two
-TIMEOUT_VARIABLE = "ELASWAVE_SEAL_TIMEOUT_S"
+TIMEOUT_VARIABLE = "ELASWAVE_SEAL_TIMEOUT_S"  # `base/kernels/seal.c` reads it
 PRELOAD_VARIABLE = "LD_PRELOAD"
 UNAVAILABLE = (
     "the write sandbox is not compiled: a replacement or a resumed run repeats the script's code, and may overwrite or "
@@ -53,7 +53,6 @@ _is_sandboxed = _folder is not None  # also without the library, and so without 
 _may_create_in_replay: bool | None = None  # None before the replay
 _job_paths: Sequence[str] = ()
 _preloaded = ""  # the entry that this process has added to LD_PRELOAD
-_real_streams: dict[int, int] = {}  # descriptors of the real standard streams, while output is hidden
 
 
 def is_available() -> bool:
@@ -88,7 +87,7 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
     elif is_available() or "ELASWAVE_NODE_SOCKET" not in os.environ:  # otherwise the agent has said so
         worker_log.warning(UNAVAILABLE)
     on_change()
-    _hide_output()
+    hide_output()
 
 
 def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
@@ -105,7 +104,7 @@ def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
     if _may_create_in_replay != may_create:
         _may_create_in_replay = may_create
         _folder.begin_replay(job_paths, may_create=may_create)
-        descriptors.divert_open_logs(_real_streams.values())
+        descriptors.divert_open_logs(real_streams.values())
     _folder.prune()
 
 
@@ -202,38 +201,6 @@ def _patch_safetensors(module_name: str) -> None:
     replace_everywhere({id(plain_serialize_file): serialize_file})
 
 
-def flush_streams() -> None:
-    """Flush stdout and stderr, also if the script has closed or removed one."""
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError, AttributeError):
-            stream.flush()
-
-
-def _hide_output() -> None:
-    """Send the standard streams to /dev/null: the other workers have printed the same."""
-    if not _real_streams:
-        flush_streams()
-        sys.excepthook = partial(_show_error, sys.excepthook)
-        for stream in STREAMS:
-            _real_streams[stream] = os.dup(stream)
-            descriptors.replace_descriptor(stream, os.open(os.devnull, os.O_WRONLY))
-        terminal.real_stderr = _real_streams[2]
-
-
-def _show_error(show: Callable[..., object], *error: object) -> None:
-    """Restore the hidden standard streams, then call `show`, the previous `sys.excepthook`."""
-    show_output()
-    show(*error)
-
-
-def show_output() -> None:
-    """Restore the standard streams, also within the write sandbox, as for the error that ends the process."""
-    flush_streams()
-    terminal.real_stderr = None
-    while _real_streams:
-        descriptors.replace_descriptor(*_real_streams.popitem())
-
-
 def begin_copy(stdout: int, stderr: int) -> None:
     """Give the fork of a sandboxed process a sandbox of its own, so that it owns none of that process's files.
 
@@ -243,4 +210,4 @@ def begin_copy(stdout: int, stderr: int) -> None:
         _folder.release()
         _use_folder(SandboxFolder.create(_job_paths, may_create=False))
     for stream, descriptor in zip(STREAMS, (stdout, stderr), strict=True):
-        descriptors.replace_descriptor(_real_streams.get(stream, stream), descriptor)
+        replace_descriptor(real_streams.get(stream, stream), descriptor)

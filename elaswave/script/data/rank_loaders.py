@@ -12,7 +12,7 @@ A script falls back at its start in these cases:
 If the loaders have no length, unequal numbers of batches show only at the epoch's end. Samples that the script's own
 sampler repeats to fill an epoch count, as under torchrun.
 
-The Trainer calls the loader's `set_epoch`, and Lightning and Fabric that of its `sampler`. A loader that a survivor
+A framework calls the loader's `set_epoch`, or that of its `sampler`. A loader that a survivor
 makes lacks what hooks have changed in the first one, and a count of its own iterations. The survivor warns if that
 shows in the epoch's first batch. A replacement warns if the loader continues one iterator from epoch to epoch, as that
 of uni2ts does; it begins that iterator anew, as a resume under torchrun would.

@@ -24,20 +24,20 @@ AVERAGES_KEY = "averages_statistics"  # there, too: see `Cursor.averages_statist
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
-ZERO = 3  # the one that follows DeepSpeed's rules for ZeRO
+ZERO = 3  # the one that follows the framework's rules for ZeRO
 SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks do
 EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's evaluation
-RANKS = 6  # the one in which a rank of Accelerate or Fabric adds up its own gradients as floats
+RANKS = 6  # the one in which a rank with a prepared loader adds up its own gradients as floats
 COLLECTIVES = 7  # the one in which those in a batch have the values of all ranks, with every framework and engine
-PARALLEL_MODE = 8  # the one in which the arguments of a Trainer say that it is distributed
-VALIDATIONS = 9  # the one in which each rank of Lightning runs its own validation, and has its say in callbacks
+PARALLEL_MODE = 8  # the one in which the arguments of a framework say that it is distributed
+VALIDATIONS = 9  # the one in which each rank of a framework runs its own validation, and has its say in callbacks
 BARRIERS = 10  # the one in which a framework's barrier waits wherever the script calls it outside of batches
 STAND_INS = 11  # the one in which a job ends rather than train by a collective that lacks a rank
 PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
-OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
-BATCH_HOOKS = 14  # the one in which Lightning's hooks run for each accumulated batch
+OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and a framework divides each loss
+BATCH_HOOKS = 14  # the one in which a framework's hooks run for each accumulated batch
 GROUP_CONTRACT = 15  # the one in which survivors wait for a failed rank, and gathered objects are copies
-FIRST_RANK = 16  # the one in which batch norms keep rank 0's statistics, and Lightning's data follow its sanity check
+FIRST_RANK = 16  # the one in which batch norms keep rank 0's statistics, and data follow a framework's sanity check
 NEWEST = FIRST_RANK
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
@@ -72,8 +72,8 @@ class Corrections:
         evaluates: the framework evaluates during this loop.
         divides_more: the framework evaluates a stream or a sharded model, whose ranks have had shares since
             `COLLECTIVES`.
-        validates: the evaluation is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
-        has_told_mode: the script uses sentence-transformers, which reads a Trainer's `parallel_mode`.
+        validates: the evaluation is a framework's validation, of which each rank has had its own since `VALIDATIONS`.
+        has_told_mode: the script uses a library that reads its framework's `parallel_mode`.
     """
 
     changes: Sequence[str] = ()

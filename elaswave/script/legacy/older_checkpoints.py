@@ -30,7 +30,7 @@ MADE_BY = {np.random.Generator: np.random.default_rng, np.random.RandomState: np
 
 
 def variables_by_rank(of_all: Sequence[str], of_some: Sequence[str], parts: Sequence[Any]) -> dict[int, torch.Tensor]:
-    """Convert the entry `framework_ranks` of a Trainer's or Lightning's checkpoint to the encoded variables by rank.
+    """Convert the entry `framework_ranks` of a framework's checkpoint to the encoded variables by rank.
 
     That entry has the paths that are the own of all ranks, those of some, and for each rank its number and variables.
     The other variables may be outdated there. A job that has shrunk may have had any ranks, but a resumed one counts

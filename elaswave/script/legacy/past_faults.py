@@ -2,7 +2,7 @@
 
 `corrections` names the rules that are known to change for a run. Whether it has met one of these faults depends on its
 script's lines or on its failures, of which a checkpoint says nothing. So every run of that kind and age is told.
-Most of these faults were those of adapters, so `integrations/legacy/corrected_faults.py` lists them.
+Most were faults of adapters, so `integrations/legacy/corrected_faults.py` lists them.
 """
 
 from collections.abc import Collection

@@ -17,8 +17,8 @@ class Driver(Enum):
     """The code that iterates over the training's data."""
 
     JOB_STEPS = auto()  # the script, over `job.steps`
-    PREPARED_LOADER = auto()  # the script, over a loader of Accelerate or Fabric
-    FRAMEWORK = auto()  # the Trainer or Lightning
+    PREPARED_LOADER = auto()  # the script, over a loader that a framework has prepared, as Accelerate does
+    FRAMEWORK = auto()  # a framework's own loop, such as the Trainer's
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +36,7 @@ class LoopKind:
         as_rank: returns for a batch's number the context in which the batch is loaded.
         loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
         batches_by_substep: each substep of a trainer that generates is a batch of its own. A run keeps this, too.
-        follows_sanity_check: Lightning's sanity check has come before the first loop. A run keeps this, too.
+        follows_sanity_check: a framework's sanity check has come before the first loop. A run keeps this, too.
         reads_gradients: the framework calls hooks of the script between a step's batches and its update.
     """
 

@@ -6,14 +6,14 @@ has given it. So it has the hooks, schedulers and iterators that the others have
 Most steps change nothing but values. Healthy workers find these by `inspection`, and a replay skips them. If that goes
 wrong, as `verification` or an error shows, `fallback` starts again with another mode. `replay` is the loop's interface.
 
-A replay runs the script's beginning, and the first and last step of each loop. With Accelerate and Fabric each pass
+A replay runs the script's beginning, and the first and last step of each loop. With a prepared loader each pass
 over the loader is a loop, also if a generator cycles it. Each past loop costs two steps, the code between the loops,
 and a rank's share of each evaluation. A replay that advances never times out, and prints its progress. All workers of a
 resumed run replay at once. In a replay, the script gets:
 
 - from `for batch in step`, the loop's first batch; after one step none, unless that loop counts, fills a list, or sets
   a new variable;
-- from `step["loss"]`, `step.collected`, `job.share`, `job.on_main` and the Trainer's evaluations, the recorded results;
+- from `step["loss"]`, `step.collected`, `job.share`, `job.on_main` and a framework's evaluations, the recorded results;
 - from `step.once`, the result of the first batch that came to that line;
 - from `item()`, `tolist()`, `numpy()`, `float(t)` and `if t:` outside of batches, the recorded numbers;
 - from `job.is_main`, False; but see `loop/succession`.

@@ -28,7 +28,7 @@ from elaswave.core.member import Member
 from elaswave.core.restart import Request
 from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker import arrival, exit_report
+from elaswave.launch.worker import arrival, exit_report, hidden_output
 from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import has_begun
 from elaswave.script.loop.membership.workers import ActiveWorkers
@@ -142,7 +142,7 @@ class Fallback:
         for child in multiprocessing.active_children():
             child.kill()
         write_sandbox.end()
-        write_sandbox.show_output()
+        hidden_output.show_output()
         with suppress(OSError):
             os.chdir(self._start_folder)
         os.execve(sys.executable, sys.orig_argv, self._start_environment | {MODE_VARIABLE: str(mode.value)})

@@ -5,7 +5,7 @@ variables, and runs the script for real from then on. Where the others wait, it 
 may have repeated changes that they had made before. If they wait within a pass, it joins before that pass, and takes
 the results of their collectives from their log.
 
-The Trainer and Lightning have a state of their own, such as counters. A replacement goes on with what its replay has
+A framework's loop has a state of its own, such as counters. A replacement goes on with what its replay has
 made of that, as the survivors' is of a later place, and gets theirs when it joins.
 
 Their hooks after the safe point find what the failed worker had: its variables, the norm of the gradients, and in

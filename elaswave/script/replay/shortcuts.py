@@ -14,7 +14,7 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.launch.worker.import_hooks import replace_everywhere
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 REPLAY_SLEEP = Patch(
     name="replay-sleep",

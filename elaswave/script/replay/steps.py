@@ -18,7 +18,7 @@ from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.kept import clear_gradients, is_sharded
+from elaswave.script.kept import clear_gradients
 from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
@@ -27,6 +27,7 @@ from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
 from elaswave.script.variables.objects import is_of_product
 from elaswave.state import rng_resharding
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

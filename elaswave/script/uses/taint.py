@@ -4,7 +4,7 @@ Whatever is computed from the result, or under a condition on it, is tainted. It
 that no other code sees, and pass through functions whose source shows the same. Every other use is an escape.
 
 Logging is a call of `print`, `logging`, `json`, `csv`, a file, tqdm, TensorBoard, W&B, MLflow, Comet, Trackio, or the
-`log` of Accelerate or Fabric. Lightning's `self.log` counts unless a scheduler, `EarlyStopping` or a hook of the script
+`log` of a framework. A module's `self.log` counts unless a scheduler, `EarlyStopping` or a hook of the script
 reads that metric. The script may also return the result, and keep it in lists, dicts or meters that no other function
 reads.
 """
@@ -415,7 +415,7 @@ def _arguments_of(call: ast.Call) -> list[ast.expr]:
 
 
 def _metric_names(call: ast.Call) -> list[str | None]:
-    """Return the metric names in a call of Lightning's `log` or `log_dict`; None for one that is no constant."""
+    """Return the metric names in a call of a framework's `log` or `log_dict`; None for one that is no constant."""
     first = call.args[0] if call.args else None
     names = first.keys if isinstance(first, ast.Dict) else [first]
     return [str(name.value) if isinstance(name, ast.Constant) else None for name in names]

@@ -76,7 +76,7 @@ def runs_method_of(frame: FrameType, thing: Any) -> bool:
 
 @cache
 def _may_train(module: str) -> bool:
-    """Return whether a module may run a training loop: it is neither Python's, nor a framework's, nor in `MACHINERY`."""
+    """Return whether a module may run a training loop: it is not Python's, a framework's, or in `MACHINERY`."""
     is_of_python = module.partition(".")[0] in sys.stdlib_module_names
     return bool(module) and not (
         is_of_python or f"{module}.".startswith((*MACHINERY, *framework_table("ADAPTED_LOOPS")))

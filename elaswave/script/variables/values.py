@@ -95,7 +95,7 @@ class Values:
     def _leave_out_addresses(self) -> None:
         """Exclude the dicts whose keys are `id()`s from comparison, as they mean nothing in another process.
 
-        Lightning has such a dict of its metrics.
+        A framework may have such a dict of its metrics.
         """
         addresses = {id(value.thing) for value in self.by_path.values()}
         for value in self.by_path.values():

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import is_supported
-from elaswave.launch.write_sandbox.process import is_sandboxed
+from elaswave.launch.worker import sandbox_hooks
 from elaswave.state.checkpoint import remote
 
 TRIAL_PREFIX = ".elaswave-trial-"
@@ -116,7 +116,7 @@ def renames(folder: Path) -> bool:
     if remote.is_remote(folder):
         return False
     # In the write sandbox, writes go to another disk, so that result must not be cached.
-    return (_renames if is_sandboxed() else _remembered_renames)(folder.absolute())
+    return (_renames if sandbox_hooks.active.is_sandboxed() else _remembered_renames)(folder.absolute())
 
 
 def _renames(folder: Path) -> bool:

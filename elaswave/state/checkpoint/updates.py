@@ -14,7 +14,7 @@ from pathlib import Path
 
 from elaswave.base import files
 from elaswave.errors import ConfigError
-from elaswave.launch import write_sandbox
+from elaswave.launch.worker import sandbox_hooks
 from elaswave.state.checkpoint import folders, storage
 
 UNFINISHED_PREFIX = ".elaswave-unfinished-"
@@ -100,7 +100,7 @@ def finish(folder: Path) -> None:
 
     Call this before reading. Any number of workers may do so at once, also from the write sandbox.
     """
-    with write_sandbox.outside_of_sandbox() if write_sandbox.is_sandboxed() else nullcontext():
+    with sandbox_hooks.active.outside_of_sandbox() if sandbox_hooks.active.is_sandboxed() else nullcontext():
         _finish_pending_moves(folder)
     if is_unfinished(folder):
         why = "is incomplete, as its writer was killed; delete it, and resume from the one before"

@@ -20,7 +20,7 @@ MAY_IMPORT = (
     "script.data.rank_data script.data.order.length_of script.data.batches.digest_with_objects",
     "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.fsdp.dtensors.part_of engines.sharded.state_files.load_unsharded",
-    "communicator.torch_group.RUNTIME_CONNECT script.kept.is_sharded",
+    "communicator.torch_group.RUNTIME_CONNECT",
 )
 """Through none of these but the first does an adapter get at a member, a loop or an engine."""
 INSIDE_OF_JOB = {"member", "engine", "_member", "_loop", "_engine", "_has_begun"}

@@ -7,7 +7,7 @@ import pytest
 from elaswave.base.clock import Deadline
 from elaswave.errors import DeadlineExceeded
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker import arrival
+from elaswave.launch.write_sandbox import entry
 from elaswave.run import run_folder
 
 
@@ -16,9 +16,9 @@ def test_the_wait_for_the_first_step_ends_with_it_with_the_seal_or_with_a_remedy
 ):
     monkeypatch.setenv(run_folder.RUN_FOLDER_VARIABLE, f"{tmp_path}{run_folder.LATER_TRAINING}2")
     monkeypatch.setattr(Deadline, "passed", lambda _: True)
-    arrival.wait_for_first_step()  # not sealed: it is one of the workers that have to compute that step
+    entry.wait_for_first_step()  # not sealed: it is one of the workers that have to compute that step
     monkeypatch.setattr(write_sandbox, "is_sandboxed", lambda: True)
     with pytest.raises(DeadlineExceeded, match=r"first step.*elasticity\.start_timeout_s"):
-        arrival.wait_for_first_step()
+        entry.wait_for_first_step()
     run_folder.mark_begun(tmp_path)
-    arrival.wait_for_first_step()
+    entry.wait_for_first_step()

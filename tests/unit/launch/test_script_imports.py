@@ -41,6 +41,7 @@ def test_a_toolkit_of_lightning_is_not_imported_ahead(required, is_ahead, tmp_pa
         ("--checkpoint.keep=2", ("elaswave.state.checkpoint.tensors",)),
         ("--checkpoint.every_steps=5", ("elaswave.state.checkpoint.tensors",)),
         ("--training.activation_checkpointing=true --checkpoint.save_last=false", ("torch._dynamo",)),
+        ("--checkpoint.save_last=false --model.name=mine:Model", (started_script.SANDBOX_ENTRY,)),
         ("--wrong.setting=1", ()),
     ],
 )

@@ -1,7 +1,7 @@
 """Counts the steps of a script that keeps its processes, by the public hooks of `torch.optim`.
 
-A script may call several optimizers in a step, one within another, or one for each part of its parameters, as DeepSpeed
-does. So one call is followed: the first that ends. It is known by its optimizer and its first parameter.
+A script may call several optimizers in a step, one within another, or one for each part of its parameters, as a
+framework does. So one call is followed: the first that ends. It is known by its optimizer and its first parameter.
 
 The count begins at 0, or at the optimizer's own count if the script has loaded one. Warm-up steps count only at the
 first start.

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from elaswave.errors import NotElastic
-from elaswave.script.kept import is_sharded
 from elaswave.state import max_norm
+from elaswave.state.sharded_leaves import is_sharded
 
 
 class RenormalizedEmbeddings:

@@ -3,10 +3,10 @@
 No replacement gets the state there. So if a collective lacks a rank, all workers restart from that step, and run those
 lines again. A healthy job writes no checkpoint for that.
 
-It keeps the script's variables as the training has left them. If Lightning then loads other weights, as for
+It keeps the script's variables as the training has left them. If a framework then loads other weights, as for
 `ckpt_path="best"`, two workers also keep the trained ones in host memory.
 
-docs/replacements.md#after-the-training says when the job can't restart. If a rank has failed before Lightning's
+docs/replacements.md#after-the-training says when the job can't restart. If a rank has failed before a framework's
 `predict` then, the survivors divide all data among themselves, and say so.
 """
 

@@ -30,8 +30,8 @@ from elaswave.launch.command import short_path
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, is_refusal, report_of, this_worker
 from elaswave.run.events import StepPart
-from elaswave.script.kept import is_sharded
 from elaswave.state.checkpoint import kept_file
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

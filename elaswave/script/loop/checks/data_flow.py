@@ -26,7 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.device import CPU
 from elaswave.core.recheck.operations import OPERATIONS_MAX, RecordingMode, digest_of_values, has_values
 from elaswave.script.assigned import assigned
-from elaswave.script.kept import is_sharded
+from elaswave.state.sharded_leaves import is_sharded
 
 OVERWRITING = (torch.ops.aten.copy_, torch.ops.aten.fill_, torch.ops.aten.zero_)  # they don't read their first argument
 READ_BY_HOST = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}

@@ -7,12 +7,13 @@ from elaswave.base.log import Notices
 from elaswave.config import Numerics
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.streams import ShardedStream
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import Kept
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.scales import compact_bits
+from elaswave.state.sharded_leaves import is_sharded
 
 COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest is off by more than 1 %
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's

@@ -7,9 +7,9 @@ A checked step needs no extra memory. The script sees the extra batch only in `e
 writes. `step.once` gives that batch the same answers if all hosts share the run folder.
 
 These batches are never checked: those of streams that a script's own loop reads in lanes; those of the ranks' own
-loaders; those of a model-parallel group whose experts see several batches; and those of Accelerate and Fabric that call
-a collective. While each rank of an unedited script has a worker, a check needs `elasticity.recheck`, except in a new
-worker's first step under the Trainer and Lightning. With Accelerate and Fabric, a check repeats the loop's body.
+loaders; those of a model-parallel group whose experts see several batches; and those of a loop over a prepared loader
+that call a collective. While each rank of an unedited script has a worker, a check needs `elasticity.recheck`, except
+in a new worker's first step in a framework's loop. With a prepared loader, a check repeats the loop's body.
 
 In a checked step each worker computes one more batch. A new worker costs only one: another worker repeats its batch, in
 the next step if that worker fails. With FSDP2 in a script's own loop on CPUs, the others send their shards meanwhile.
@@ -160,7 +160,7 @@ class Rechecks:
     def _may_repeat_batches(self) -> bool:
         """Whether batches may be computed again for a check.
 
-        While a framework's script has all ranks, they may only on request. The Trainer and Lightning also check new
+        While a framework's script has all ranks, they may only on request. A framework's loop also checks new
         workers, and scripts that import their adapter. They never may if the batches of the script's own loop call
         collectives.
         """

@@ -5,11 +5,11 @@ with the values of the pass before, and a pass counts if every answer that it go
 settles at least one further collective, and two passes do unless a gathered value depends on an earlier gather.
 
 In the first pass, the answer is a guess: the other ranks' values of the step before, or else the batch's own.
-Collectives in a backward pass depend on earlier ones. The Trainer leaves out the backward pass of the first pass, so
-with TRL, which gathers metrics in every batch, a step costs a second forward pass.
+Collectives in a backward pass depend on earlier ones. An adapter may leave out the backward pass of the first pass, so
+with a framework that gathers metrics in every batch, a step costs a second forward pass.
 
 What the script's own code has computed from guesses is restored, and of each round it sees one batch. For that, its
-variables are noted before each step of the Trainer, of Lightning or of a sharded model, if its own code calls a
+variables are noted before each step of a framework's loop or of a sharded model, if its own code calls a
 collective in a batch.
 """
 

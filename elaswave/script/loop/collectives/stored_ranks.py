@@ -2,8 +2,8 @@
 
 Such a model finds its own part of the result by that number. A survivor would use its own in a failed rank's batch.
 
-So the Trainer and Lightning fall back. Accelerate and Fabric only warn. A rank that is stored outside of the model has
-the same effect, and is not found.
+So a framework's loop falls back. A loop over a prepared loader only warns. A rank that is stored outside of the model
+has the same effect, and is not found.
 """
 
 from collections.abc import Sequence

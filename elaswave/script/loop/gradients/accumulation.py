@@ -6,9 +6,10 @@ import torch
 
 from elaswave.core.member import Member
 from elaswave.errors import NotElastic, with_remedy
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import Kept
 from elaswave.script.loop.checks.hints import Hints
 from elaswave.script.loop.status import LoopStatus
+from elaswave.state.sharded_leaves import is_sharded
 
 EARLY_STEPS = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
 

@@ -1,4 +1,4 @@
-"""A script of Accelerate or Fabric may call `optimizer.step()` only every few batches, and let the gradients add up.
+"""A loop over a prepared loader may call `optimizer.step()` only every few batches, so the gradients add up.
 
 Each round of its batches is then a step of the job, and what it leaves in `.grad` is part of the state. It finds these
 gradients there whenever its own code runs, so it may zero them at any place. Only while a step's batches are computed

@@ -1,11 +1,11 @@
 """The gradients of one rank's batches in a step. They add up as floats, as with DistributedDataParallel.
 
-That is so with Accelerate and Fabric; with the Trainer and Lightning, each batch enters the exact sum by itself. The
+That is so with a prepared loader; in a framework's loop, each batch enters the exact sum by itself. The
 scales often don't fit in step 1, or when a gradient has grown more than 32 times. For that case, a rank keeps its
 gradients until the step's batches are done, and can sum them again; see `PassState`.
 
 Above 2^28 elements, a worker doesn't keep a step's gradients. If the scales of the exact sums then don't fit, that step
-is computed again, and a message says so. An unedited script of the Trainer or Lightning keeps its gradients within the
+is computed again, and a message says so. An unedited script with a framework's loop keeps its gradients within the
 same limit, unless its model is sharded on GPUs.
 """
 

@@ -13,12 +13,13 @@ from torch import nn
 from elaswave.base.device_copies import PendingRead
 from elaswave.config import Numerics
 from elaswave.errors import NotElastic
-from elaswave.script.kept import Kept, clear_gradients, is_sharded
+from elaswave.script.kept import Kept, clear_gradients
 from elaswave.script.loop.checks.data_flow import DataFlow, find_carried_state
 from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests, flat
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.numerics.sums_by_dtype import make_sums
+from elaswave.state.sharded_leaves import is_sharded
 
 NARROWED = "narrowed_sums"  # key in the states and positions of a run whose exact sums did not fit in memory
 CARRY_NOTHING = (

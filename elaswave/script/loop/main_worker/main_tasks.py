@@ -13,7 +13,7 @@ while it waits for them. So a script in which only some workers ask, or pass a b
 If its task needs the others, as it does for the weights of a sharded model, those that wait take part: `JointTask`.
 
 Further barriers are a batch, an optimizer's step, `wait_for_everyone` and the next training. The worker next in line
-always waits. With Accelerate, Fabric and the Trainer, and after any training, all workers wait, so they can read what
+always waits. With most frameworks, and after any training, all workers wait, so they can read what
 the main worker has written. The wait ends after half of `elasticity.collective_timeout_s`.
 """
 

@@ -3,9 +3,9 @@
 The newest such place is the *safe point*: a rank's replacement goes on from there, with these variables, and with the
 logged results of the collectives since. A collective itself is none, as it lies in the midst of an expression.
 
-Safe points are the start of a step, the end of its last backward pass, and the end of an evaluation of the Trainer or
-Lightning. On a GPU, the start of a step is one only if it begins a loop, or if no tensor has to be read for it. The
-variables go to `snapshot.copies` neighbours, and ElasWave's checkpoints contain them for every rank.
+Safe points are the start of a step, the end of its last backward pass, and the end of an evaluation in a
+framework's loop. On a GPU, the start of a step is one only if it begins a loop, or if no tensor has to be read for it.
+The variables go to `snapshot.copies` neighbours, and ElasWave's checkpoints contain them for every rank.
 """
 
 import time
@@ -55,7 +55,7 @@ class Meeting(StrEnum):
 
     BETWEEN_STEPS = "between steps"
     REDUCTION = "reduction"  # of a step's gradients, within the script's last backward call
-    EVALUATION = "evaluation"  # the end of one of the Trainer or Lightning
+    EVALUATION = "evaluation"  # the end of one in a framework's loop
 
 
 class SafePoint(NamedTuple):

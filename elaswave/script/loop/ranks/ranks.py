@@ -7,10 +7,10 @@ Compiled code that reads `dist.get_rank()` rules out that imitation. In a job th
 ranks, such code is compiled again whenever its rank changes.
 
 The survivors go on until they need the failed rank: at a collective, at the end of a step's batches, at an evaluation
-of the Trainer or Lightning, where rank 0 is to save, or before the next step. `top` and the report show the wait. If
+of a framework's loop, where rank 0 is to save, or before the next step. `top` and the report show the wait. If
 the job has gathered too much since the safe point, it goes on as without a replacement.
 
-With the Trainer and Lightning, a replacement can't reach the survivors in two rare steps. They finish such a step as a
+In a framework's loop, a replacement can't reach the survivors in two rare steps. They finish such a step as a
 job that has shrunk, and say so:
 
 - An optimizer, such as LBFGS, has called its closure before in that step.
@@ -132,7 +132,7 @@ class Ranks:
     def whole(self) -> int:
         """The `size` if a rank's batches of a step stay together, and add up their gradients as floats; otherwise 0.
 
-        That is so in a script's own loop. The Trainer and Lightning sum each batch exactly, whoever computes it.
+        That is so in a script's own loop. A framework's loop sums each batch exactly, whoever computes it.
         """
         return 0 if self._loop.kind.is_of_framework else self.size
 

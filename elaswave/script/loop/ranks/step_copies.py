@@ -3,10 +3,10 @@
 The survivors may have clipped and dropped the gradients by then, and updated the weights. Large copies cost memory, so
 they are made only once a rank has computed a value of its own between `backward` and the update.
 
-That is so with Accelerate and Fabric. The Trainer and Lightning make only small copies, and only for a script with a
+That is so with a prepared loader. A framework's loop makes only small copies, and only for a script with a
 hook before the update. Sparse gradients are not copied. Without a copy, the replacement has this in that one step:
 
-- The norm from `accelerator.clip_grad_norm_` or `fabric.clip_gradients`: the true one, which the survivors have logged,
+- The norm from a framework's call that clips the gradients: the true one, which the survivors have logged,
   unless only the failed rank makes that call.
 - A variable that is the same on all ranks, computed before `optimizer.step()`: the survivors' value, from the update
   on. If it joins at a collective before that, a message names the variable, as its operand may be wrong.

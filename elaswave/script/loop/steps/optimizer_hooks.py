@@ -9,9 +9,9 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.script.kept import is_sharded
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import as_successor
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

@@ -51,7 +51,7 @@ class PassState:
     def _may_retain(self, sums: Sums) -> bool:
         """Return whether to keep the gradients until the scales fit; sharded sums keep their own.
 
-        A whole rank has one set of them, but a rank of the Trainer or Lightning one for each of its batches.
+        A whole rank has one set of them, but a rank in a framework's loop one for each of its batches.
         """
         ranks = self._loop.ranks
         if not ranks.are_real or ranks.whole:

@@ -1,17 +1,17 @@
 """Pauses a step between its rounds, where a framework's loop calls hooks. A round has one batch of each rank.
 
-The Trainer's loop always has the substeps of one rank, so `on_substep_end` runs equally often on every worker. In a
-smaller job, a worker computes several batches of some rounds before that hook, and `.grad` there has the sum of all its
-batches so far.
+A framework's loop always has the substeps of one rank, so a hook such as `on_substep_end` runs equally often on every
+worker. In a smaller job, a worker computes several batches of some rounds before that hook, and `.grad` there has the
+sum of all its batches so far.
 
 In a job that shrinks, a worker may compute a batch when the hooks after its round have already run. That batch still
 sees its own round: `sync_gradients`, `num_input_tokens_seen`, and the script's variables that only those hooks change.
 A variable that batches change, too, keeps its latest value, and a message names it. For this, a script with such a hook
 pays for a snapshot of its variables in each substep, and for one more copy of its unsharded gradients.
 
-The same holds for Lightning's `on_train_batch_start`, `on_train_batch_end`, and `optimizer_step` up to its closure.
-They get the worker's first batch of the round, or an earlier one if it has none. A worker without a batch in the first
-round computes one that doesn't count.
+The same holds for a framework's hooks at the start and the end of a batch, and for its `optimizer_step` up to its
+closure. They get the worker's first batch of the round, or an earlier one if it has none. A worker without a batch in
+the first round computes one that doesn't count.
 """
 
 import math
@@ -23,10 +23,10 @@ import torch
 
 from elaswave.errors import NotElastic
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
-from elaswave.script.kept import is_sharded
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.timeline import Timeline
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
+from elaswave.state.sharded_leaves import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
