@@ -17,6 +17,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import Tensor
 from transformers import PrinterCallback, TrainerCallback
 
+from elaswave.base.patches import Patch
 from elaswave.continual.fisher import Penalty, backward_squared, count_samples, resting_optimizer
 from elaswave.continual.shards import unsharded
 from elaswave.errors import ConfigError
@@ -24,6 +25,14 @@ from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.transformers import Trainer
 from elaswave.job import loop_of
 from elaswave.state.sharded_leaves import is_sharded
+
+EWC_TRAINER = Patch(
+    name="ewc-trainer",
+    reads=("transformers.trainer:Trainer.{_set_signature_columns_if_needed, _signature_columns, _prepare_inputs}",),
+    reason="Importances are measured on batches with the columns and the device of the training's.",
+    tested="transformers",
+    switch="Only with the Trainer of `elaswave.continual`.",
+)
 
 KEY = "ewc"  # in the state of an optimizer
 MEASURING_ARGUMENTS: Mapping[str, Any] = {
@@ -184,6 +193,7 @@ class _Measurement(_KeepingImportances):
         arguments = copy.copy(trainer.args)
         vars(arguments).update(MEASURING_ARGUMENTS)
         collate = partial(_collate_singly, trainer.data_collator)
+        EWC_TRAINER.check()
         super().__init__(trainer.model, arguments, collate, samples, job=trainer._given_job, ewc=trainer.ewc)
         self._trainer = trainer
         self._num_samples = len(samples)

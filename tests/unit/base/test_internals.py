@@ -40,7 +40,7 @@ CHECKED_FOR = {
     "integrations/accelerate": "accelerate accelerator accelerator-tp datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
-    "script/legacy/trainer_step_size": "trainer",
+    "integrations/legacy/trainer_step_size": "trainer",
     "integrations/trl/": "accelerate trainer trl trl-server",
     "integrations/lightning": "lightning",
     "integrations/sharding/": "fsdp pretrained peft",
@@ -58,6 +58,7 @@ NOT_RELIED_ON = {
     "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
     # of elaswave's own objects
+    "continual/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",
     "engines/pipeline/execution/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
