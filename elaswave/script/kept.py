@@ -13,12 +13,14 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.base.device_copies import Read, fetch_all
+from elaswave.base.plugins import framework_table
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.module_tree import ModuleTree
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import rng_resharding, states
 from elaswave.state.numerics.digests import Digests, digest_of_all, flat
+from elaswave.state.placeholders import is_sharded
 
 LOOSE = "loose"
 TRAINED = "trained"
@@ -31,10 +33,7 @@ saved. A script sets most of this up before it trains, perhaps in another way wh
 in the steps of some loop belongs to the state.
 """
 SETUP_KINDS = GROUPS, TRAINED, BUFFERS
-UNKNOWN_OPTIMIZER = (
-    "an optimizer {} trains {}, and the framework has not got it: give it to accelerator.prepare or fabric.setup, or "
-    "return it from configure_optimizers"
-)
+UNKNOWN_OPTIMIZER = framework_table("MESSAGES")["unknown optimizer"]
 UNLOADABLE = "must be the same model on all workers, whose load_state_dict takes what its state_dict returns ({})"
 COMPLAINT_MAX = 400  # characters; torch names every weight
 SetupKey = tuple[str, str]  # one of these kinds, and a name or number
@@ -89,11 +88,6 @@ class KeptGenerator:
 def clear_gradients(parameters: Iterable[torch.Tensor]) -> None:
     for parameter in parameters:
         parameter.grad = None
-
-
-def is_sharded(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor is a DTensor, of which each worker has only its local shard."""
-    return type(tensor).__name__ == "DTensor"
 
 
 def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:

@@ -13,6 +13,11 @@ PLACEHOLDER_TAG = "elaswave.rows"  # begins the tuple that stands for a sharded 
 REPLICATED = -1
 
 
+def is_sharded(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a DTensor, of which each worker has only its local shard."""
+    return type(tensor).__name__ == "DTensor"
+
+
 class ShardedTensorInfo(NamedTuple):
     """The global shape, dtype and model-parallel split of a sharded tensor. It is often hashed."""
 

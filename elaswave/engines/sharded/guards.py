@@ -21,7 +21,7 @@ from elaswave.engines.sharded.fsdp.held_tensors import (
 )
 from elaswave.engines.sharded.fsdp.units import name_of_module
 from elaswave.errors import LaunchError, NotElastic, with_remedy
-from elaswave.script.kept import is_sharded
+from elaswave.state.placeholders import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.registered_objects import RegisteredObjects

@@ -23,10 +23,10 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers.local_steps import LocalShardSteps
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import Kept
 from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, Piece, shape_and_dtype_of, whole_piece
-from elaswave.state.placeholders import ShardedTensorInfo
+from elaswave.state.placeholders import ShardedTensorInfo, is_sharded
 
 
 class RegisteredObjects(Kept):

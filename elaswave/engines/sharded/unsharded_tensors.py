@@ -19,8 +19,8 @@ from elaswave.engines.sharded.fsdp.dtensors import local_of
 from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.errors import NotElastic
 from elaswave.script.assigned import assigned
-from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
+from elaswave.state.placeholders import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

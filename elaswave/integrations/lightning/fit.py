@@ -21,6 +21,7 @@ from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import hook_of, only_loader
@@ -34,10 +35,9 @@ from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.launch.worker.arrival import has_one_node
-from elaswave.script.kept import is_sharded
-from elaswave.script.legacy import step_size
 from elaswave.script.legacy.corrections import SANITY_KEY
 from elaswave.script.variables.undo import Undo
+from elaswave.state.placeholders import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy

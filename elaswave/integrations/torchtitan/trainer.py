@@ -29,18 +29,18 @@ from torchtitan.tools import utils
 from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer as PlainTrainer
 
-from elaswave.base.internals import TORCHTITAN_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Numerics
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
+from elaswave.integrations.internals import TORCHTITAN_INTERNALS
 from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
 from elaswave.integrations.torchtitan.data import RankStream
 from elaswave.integrations.torchtitan.flex_tiles import use_default_tiles
+from elaswave.integrations.unedited.frameworks import replace_class
 from elaswave.job import Job
-from elaswave.launch.unedited.frameworks import replace_class
 from elaswave.launch.worker.arrival import initial_workers, starts_as_main
 from elaswave.script.loop.steps.step import Step
 

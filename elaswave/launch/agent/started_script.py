@@ -27,8 +27,10 @@ from pathlib import Path
 from types import ModuleType
 
 from elaswave.base import linux, stacks
+from elaswave.base.plugins import framework_table
+from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.base.user_code import is_user_code
-from elaswave.config.loading import load_command
+from elaswave.config.loading import load_command, names_user_code
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import (
@@ -38,40 +40,29 @@ from elaswave.launch.launch_settings import (
     RESUME_ARGS,
     RESUME_CHECK,
     TRAINER_MODULE,
-    UNPATCHED,
     is_switched_on,
 )
 from elaswave.launch.restarts import resumes
-from elaswave.launch.restarts.agent import stored_record
 from elaswave.launch.restarts.board import Board
-from elaswave.launch.restarts.worker import safe_restarts
-from elaswave.launch.unedited import first_use, frameworks, marks, start_seed
-from elaswave.launch.worker import arrival, gpu_gate, trial
+from elaswave.launch.worker import arrival, gpu_gate
 from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.unused_settings import script_arguments
 
 FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
+SANDBOX_ENTRY = "elaswave.launch.write_sandbox.entry"
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
-RANK_AT_IMPORT = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"})
-"""Packages that read their rank when they are imported, so that each worker has to import them itself."""
-_REQUIRES_RANK_AT_IMPORT = re.compile(
-    rf"^Requires-Dist: (?:{'|'.join(RANK_AT_IMPORT).replace('_', '[-_]')})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE
-)
 UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
 _USES_COMPILER = re.compile(
     rb"torch\.compile\b|torch\.utils\.checkpoint\b|torch\.utils import .*\bcheckpoint\b"
-    rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard|deepspeed\.initialize)\b"
+    rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard)\b"
 )
 """Matches source code that makes torch import its compiler: compilation, recomputed activations, and these wrappers."""
 _PROCESS_GROUP_VARIABLES = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
 """Variables for process groups, which scripts set for processes of their own; no import depends on them."""
 _IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
-_IMPORTS_ACCELERATE = re.compile(
-    rb"^[ \t]*(?:from[ \t]+accelerate\b(?!\.(?:logging|utils)\b)|import\b.*\baccelerate\b)", re.MULTILINE
-)
-_CREATES_GROUP = re.compile(rb"\b(?:init_process_group|init_device_mesh|deepspeed\.init\w*)\b")
+_CREATES_GROUP = re.compile(rb"\b(?:init_process_group|init_device_mesh)\b")
 _SETS_NAMED = frozenset({"setdefault", "pop", "putenv", "unsetenv"})
 _SETS_ANY = frozenset({"update", "clear", "load_dotenv"})
 
@@ -82,7 +73,7 @@ class ScriptImports:
     # environment variables that it sets before it imports torch; `UNKNOWN_VARIABLE` for computed names
     variables: frozenset[str] = frozenset()
     uses_elaswave: bool = False  # it or a module of the user's imports it, perhaps in a function
-    uses_accelerate: bool = False  # the same for accelerate and more than its tools
+    uses_framework: bool = False  # the same for a framework that libraries import, too; not only its tools
     creates_group: bool = False  # its own text creates torch's process group
 
 
@@ -93,8 +84,10 @@ class ScriptFacts:
     program: str  # its absolute path, or the name of a module
     copy_path: str  # of its text; empty for a module
     board_path: str
+    is_config: bool
+    needs_sandbox: bool  # it runs code of the user's
     uses_elaswave: bool
-    uses_accelerate: bool
+    uses_framework: bool
     creates_group: bool
 
 
@@ -106,6 +99,8 @@ class StartedScript:
 
     Attributes:
         is_known: the program is a module, or a file that could be read; anything else is left to Python.
+        is_config: the program trains a config, and no variable asks to treat it like a script. Its workers load nothing
+            that only serves scripts.
     """
 
     def __init__(self, words: Sequence[str]) -> None:
@@ -127,6 +122,8 @@ class StartedScript:
             self._text = text
             self.imports = _imports_of_script(words[0], text)
         self.is_known = bool(self._program)
+        is_watched = bool(os.environ.get(OWN_PROCESSES)) or TRIAL_VARIABLE in os.environ
+        self.is_config = self._program == TRAINER_MODULE and not is_watched
         self.name = os.path.basename(self._program)
         self._check_restart_settings()
 
@@ -142,8 +139,10 @@ class StartedScript:
     def board(self) -> Board:
         """The memory in which workers tell this agent of the script's steps and saves.
 
-        It is made at its first use, when the run folder is known.
+        It is made at its first use, when the run folder is known, and the fork server has been forked.
         """
+        from elaswave.launch.restarts.agent import stored_record
+
         if self._board is None:
             self._board = Board.create()
             self._board.reset(stored_record.first_record(self.words))
@@ -163,8 +162,10 @@ class StartedScript:
             program=self._program,
             copy_path=self._copy_path(),
             board_path=self.board.path,
+            is_config=self.is_config,
+            needs_sandbox=not self.is_config or SANDBOX_ENTRY in self.imports.modules,
             uses_elaswave=self.imports.uses_elaswave,
-            uses_accelerate=self.imports.uses_accelerate,
+            uses_framework=self.imports.uses_framework,
             creates_group=self.imports.creates_group,
         )
         return {FACTS_VARIABLE: json.dumps(asdict(facts))}
@@ -227,19 +228,24 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
             yield "elaswave.state.checkpoint.tensors"
         if config.training.activation_checkpointing:
             yield COMPILER
+        if names_user_code(config):
+            yield SANDBOX_ENTRY
 
 
 @cache
 def _packages_of_each_worker() -> frozenset[str]:
-    """Return `RANK_AT_IMPORT`, and the installed packages that require one of them.
+    """Return the packages that read their rank when they are imported, and the installed ones that require them.
 
     A fork server that has imported such a toolkit can't fork, and the workers would have waited for it in vain.
     """
+    packages = framework_table("RANK_AT_IMPORT")
+    names = "|".join(packages).replace("_", "[-_]")
+    requirement = re.compile(rf"^Requires-Dist: (?:{names})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE)
     with contextlib.suppress(OSError, ValueError, TypeError):  # a package's records are damaged
         installed = metadata.distributions()
-        toolkits = (one for one in installed if _REQUIRES_RANK_AT_IMPORT.search(one.read_text("METADATA") or ""))
-        return RANK_AT_IMPORT | {file.parts[0] for toolkit in toolkits for file in toolkit.files or ()}
-    return RANK_AT_IMPORT
+        toolkits = (one for one in installed if requirement.search(one.read_text("METADATA") or ""))
+        return packages | {file.parts[0] for toolkit in toolkits for file in toolkit.files or ()}
+    return packages
 
 
 class _ImportScanner:
@@ -252,7 +258,7 @@ class _ImportScanner:
         """Begin a scan; the workers' Python looks for modules in `first_folder` before the agent's paths."""
         self.modules: list[str] = []
         self.uses_elaswave = False
-        self._uses_accelerate = False
+        self._uses_framework = False
         self._creates_group = False
         self._has_imported_torch = False
         self._compiles = False
@@ -272,7 +278,7 @@ class _ImportScanner:
             modules=tuple(dict.fromkeys(modules)),
             variables=frozenset(variables),
             uses_elaswave=self.uses_elaswave,
-            uses_accelerate=self._uses_accelerate,
+            uses_framework=self._uses_framework,
             creates_group=self._creates_group,
         )
 
@@ -318,10 +324,11 @@ class _ImportScanner:
         """Scan the source of one file. Errors in it are ignored: the worker reports them."""
         is_first_file = not self._files_read
         self._files_read.add(path)
-        self._compiles |= _USES_COMPILER.search(text) is not None
+        self._compiles |= bool(_USES_COMPILER.search(text) or framework_table("USES_COMPILER").search(text))
         self.uses_elaswave |= _IMPORTS_ELASWAVE.search(text) is not None
-        self._uses_accelerate |= _IMPORTS_ACCELERATE.search(text) is not None
-        self._creates_group |= is_first_file and _CREATES_GROUP.search(text) is not None
+        self._uses_framework |= framework_table("DIRECT_USE").search(text) is not None
+        if is_first_file:
+            self._creates_group = bool(_CREATES_GROUP.search(text) or framework_table("CREATES_GROUP").search(text))
         if len(text) > SOURCE_BYTES_MAX:
             self._variables.add(UNKNOWN_VARIABLE)
             return
@@ -394,29 +401,67 @@ def _variable_name(node: ast.AST) -> str:
 
 
 def run(words: Sequence[str]) -> None:
-    """Run a worker's script or module as `python WORDS...` would.
+    """Run a worker's script or module as `python WORDS...` would."""
+    logging.getLogger("__main__").setLevel(logging.NOTSET)  # a fork of torchrun inherits the level of its logger
+    _print_whole_lines()
+    stacks.print_at_crash()
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
+    main.__annotations__ = {}
+    program = words[1] if words[0] == "-m" else os.path.abspath(words[0])
+    facts = _facts_about(program, os.environ)
+    if facts is not None and facts.is_config:
+        _prepare_config(words, needs_sandbox=facts.needs_sandbox)
+    else:
+        _prepare_script(words, facts)
+    if words[0] == "-m":
+        runpy._run_module_as_main(program)  # type: ignore[attr-defined]
+    else:
+        _run_file(program, main)
+
+
+def _prepare_config(words: Sequence[str], *, needs_sandbox: bool) -> None:
+    """Prepare this process to train a config.
+
+    A worker that comes late hides its output. It enters the write sandbox only if the config names code of the user's:
+    what ElasWave itself does at the start, any number of workers may do at any time.
+    """
+    if needs_sandbox:
+        from elaswave.launch.write_sandbox.entry import sandbox_if_late
+
+        sandbox_if_late()
+    else:
+        arrival.hide_output_if_late()
+    _set_arguments(words)
+    gpu_gate.install_with_torch()
+
+
+def _prepare_script(words: Sequence[str], facts: ScriptFacts | None) -> None:
+    """Prepare this process to run a script, or a module of the user's.
 
     A process that repeats what other workers have done enters the write sandbox first. A script that doesn't import
     elaswave gets the hooks that make it elastic.
     """
-    logging.getLogger("__main__").setLevel(logging.NOTSET)  # a fork of torchrun inherits the level of its logger
-    _print_whole_lines()
-    stacks.print_at_crash()
-    arrival.sandbox_if_late()
-    trial.install(words)
-    main = ModuleType("__main__")
-    sys.modules["__main__"] = main
-    main.__annotations__ = {}
+    from elaswave.launch.unedited import hooks
+
+    hooks.enter_sandbox_and_trial(words)
+    _set_arguments(words)
+    if facts is not None:
+        hooks.make_elastic_if_unedited(
+            facts.board_path,
+            uses_elaswave=facts.uses_elaswave,
+            uses_framework=facts.uses_framework,
+            creates_group=facts.creates_group,
+        )
+
+
+def _set_arguments(words: Sequence[str]) -> None:
+    """Set `sys.argv` and the first entry of `sys.path` as `python WORDS...` does."""
     if words[0] == "-m":
         sys.argv = script_arguments(["-m", *words[2:]])
-        _make_elastic_if_unedited(words[1])
-        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
     else:
         sys.argv = script_arguments(words)
         sys.path[0] = os.path.dirname(os.path.realpath(words[0]))
-        path = os.path.abspath(words[0])
-        _make_elastic_if_unedited(path)
-        _run_file(path, main)
 
 
 def _print_whole_lines() -> None:
@@ -443,28 +488,6 @@ def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None
         return None
     facts = ScriptFacts(**json.loads(environ[FACTS_VARIABLE]))
     return facts if facts.program == program else None
-
-
-def _make_elastic_if_unedited(program: str) -> None:
-    """Install the hooks that make an unedited script elastic, or that watch one which keeps its processes."""
-    facts = _facts_about(program, os.environ)
-    if facts is None:
-        return
-    # The job has failed in its first steps, and now runs as under torchrun.
-    if UNPATCHED in os.environ:
-        marks.create()
-        marks.note_group()
-        safe_restarts.install(facts.board_path)  # without it, a restart might overwrite the script's checkpoints
-        return
-    if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
-        gpu_gate.install_with_torch()
-    if facts.uses_elaswave and not os.environ.get(OWN_PROCESSES):
-        first_use.watch()
-    else:
-        if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
-            start_seed.install()
-        frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)
-        safe_restarts.install(facts.board_path)
 
 
 def _run_file(path: str, main: ModuleType) -> None:

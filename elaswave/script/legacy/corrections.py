@@ -10,6 +10,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from elaswave.base.plugins import framework_table
 from elaswave.config import ENDLESS
 from elaswave.script.loop.kind import LoopKind
 
@@ -23,41 +24,32 @@ AVERAGES_KEY = "averages_statistics"  # there, too: see `Cursor.averages_statist
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
-ZERO = 3  # the one that follows DeepSpeed's rules for ZeRO
+ZERO = 3  # the one that follows the framework's rules for ZeRO
 SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks do
 EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's evaluation
-RANKS = 6  # the one in which a rank of Accelerate or Fabric adds up its own gradients as floats
+RANKS = 6  # the one in which a rank with a prepared loader adds up its own gradients as floats
 COLLECTIVES = 7  # the one in which those in a batch have the values of all ranks, with every framework and engine
-PARALLEL_MODE = 8  # the one in which the arguments of a Trainer say that it is distributed
-VALIDATIONS = 9  # the one in which each rank of Lightning runs its own validation, and has its say in callbacks
+PARALLEL_MODE = 8  # the one in which the arguments of a framework say that it is distributed
+VALIDATIONS = 9  # the one in which each rank of a framework runs its own validation, and has its say in callbacks
 BARRIERS = 10  # the one in which a framework's barrier waits wherever the script calls it outside of batches
 STAND_INS = 11  # the one in which a job ends rather than train by a collective that lacks a rank
 PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
-OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
-BATCH_HOOKS = 14  # the one in which Lightning's hooks run for each accumulated batch
+OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and a framework divides each loss
+BATCH_HOOKS = 14  # the one in which a framework's hooks run for each accumulated batch
 GROUP_CONTRACT = 15  # the one in which survivors wait for a failed rank, and gathered objects are copies
-FIRST_RANK = 16  # the one in which batch norms keep rank 0's statistics, and Lightning's data follow its sanity check
+FIRST_RANK = 16  # the one in which batch norms keep rank 0's statistics, and data follow a framework's sanity check
 NEWEST = FIRST_RANK
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
     "give it the undivided one, and resume from this same checkpoint"
 )
-ZERO_CHANGES = (
-    "DeepSpeed's rules hold for steps whose gradients aren't finite, and for dividing the loss of a "
-    "script's own training_step by the accumulated batches"
-)
 CALLS_SET_EPOCH = "the data set's set_epoch is called, beginning with the next whole epoch"
 LEAVES_SET_EPOCH = "the stream's set_epoch is left to the script, beginning with the next whole epoch"
-READS_OWN_SHARDS = (
-    "each rank reads its own shards of the stream, beginning with the next whole epoch. A Trainer's stream has no "
-    "epochs, so that run keeps its order"
-)
 REAL_COLLECTIVES = (
     "the checkpoint is of an earlier release; from here on, as under torchrun, a collective in a batch returns the "
     "values of all ranks. If the loss uses them, later steps differ from what that release would have trained"
 )
-TELLS_MODE = "`parallel_mode` is DISTRIBUTED, by which sentence-transformers drops the last batches of an epoch"
 EVALUATES_BY_RANKS = (
     "an evaluation has the batches and the world size of all ranks, so its numbers may not be comparable with the best "
     "one so far"
@@ -80,8 +72,8 @@ class Corrections:
         evaluates: the framework evaluates during this loop.
         divides_more: the framework evaluates a stream or a sharded model, whose ranks have had shares since
             `COLLECTIVES`.
-        validates: the evaluation is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
-        has_told_mode: the script uses sentence-transformers, which reads a Trainer's `parallel_mode`.
+        validates: the evaluation is a framework's validation, of which each rank has had its own since `VALIDATIONS`.
+        has_told_mode: the script uses a library that reads its framework's `parallel_mode`.
     """
 
     changes: Sequence[str] = ()
@@ -103,13 +95,13 @@ class Corrections:
         by_revision = {
             DATA: self.changes,
             WORLD: self.world_changes,
-            ZERO: [ZERO_CHANGES] if has_zero else (),
+            ZERO: [framework_table("MESSAGES")["changes of zero"]] if has_zero else (),
             SET_EPOCH: _changes_of_set_epoch(kind) if revision < SET_EPOCH else (),  # it looks into the data set
             VALIDATIONS: self._changes_of_evaluations(revision) if kind.world_size > 1 else (),
             RANKS: self.rank_changes,
             OWN_LOADERS: self.loader_changes,
-            PARALLEL_MODE: [TELLS_MODE] if self.has_told_mode else (),
-            PROCESS_GROUP: [READS_OWN_SHARDS] if kind.streams_of_ranks else (),
+            PARALLEL_MODE: [framework_table("MESSAGES")["tells mode"]] if self.has_told_mode else (),
+            PROCESS_GROUP: [framework_table("MESSAGES")["reads own shards"]] if kind.streams_of_ranks else (),
         }
         changes = [text for since, texts in by_revision.items() if revision < since for text in texts]
         if not changes:

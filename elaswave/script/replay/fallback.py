@@ -22,12 +22,13 @@ from types import TracebackType
 from typing import ClassVar, NoReturn
 
 from elaswave.base.log import worker_log
+from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import is_user_code
 from elaswave.core.member import Member
 from elaswave.core.restart import Request
 from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker import arrival, exit_report
+from elaswave.launch.worker import arrival, exit_report, hidden_output
 from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import has_begun
 from elaswave.script.loop.membership.workers import ActiveWorkers
@@ -38,7 +39,7 @@ STARTS_AGAIN = "starts again, to replay in another mode"
 BETWEEN_LOOPS = (
     "elaswave: to reach training loop {number} of its checkpoint, a resumed run passes the script's code between the "
     "earlier loops, and that has failed. Begin at the checkpoint's epoch: "
-    "`for epoch in range(job.resume_epoch(), epochs):`, with `accelerator.job` or `fabric.job` as `job`"
+    f"`for epoch in range(job.resume_epoch(), epochs):`, with {framework_table('MESSAGES')['job']} as `job`"
 )
 CANNOT_RESTART = (
     "elaswave: this has happened in the replay of a resumed run, which can't start again by itself here. "
@@ -141,7 +142,7 @@ class Fallback:
         for child in multiprocessing.active_children():
             child.kill()
         write_sandbox.end()
-        write_sandbox.show_output()
+        hidden_output.show_output()
         with suppress(OSError):
             os.chdir(self._start_folder)
         os.execve(sys.executable, sys.orig_argv, self._start_environment | {MODE_VARIABLE: str(mode.value)})

@@ -14,17 +14,18 @@ from support.private_names import OwnClasses, foreign_names, private_parts
 
 from elaswave.base import foreign_code, patches
 from elaswave.base.foreign_code import source_digest
-from elaswave.base.lightning_names import STANDALONE_NAMES
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
-from elaswave.base.releases import NEWEST_TESTED, TESTED, install_advice, release_of
+from elaswave.base.releases import install_advice, release_of
 from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.cli.doctor_script import remember_if_proven
 from elaswave.cli.trial_comparison import Row
 from elaswave.errors import ConfigError
-from elaswave.launch.worker.trial import _untested_sources_in_use
+from elaswave.integrations.catalogue import NEWEST_TESTED, TESTED
+from elaswave.integrations.lightning_names import STANDALONE_NAMES
+from elaswave.integrations.trial.probe import _untested_sources_in_use
 
 DECLARED = [(str(path), patch) for path, patch in declared_patches()]
-INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if path == "base/internals.py"}
+INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if "/internals.py" in path}
 CHECKED_FOR = {
     "": "python numpy torch",
     "communicator/torch_group": "gloo",
@@ -39,7 +40,7 @@ CHECKED_FOR = {
     "integrations/accelerate": "accelerate accelerator accelerator-tp datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
-    "script/legacy/trainer_step_size": "trainer",
+    "integrations/legacy/trainer_step_size": "trainer",
     "integrations/trl/": "accelerate trainer trl trl-server",
     "integrations/lightning": "lightning",
     "integrations/sharding/": "fsdp pretrained peft",
@@ -57,6 +58,7 @@ NOT_RELIED_ON = {
     "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
     # of elaswave's own objects
+    "continual/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",
     "engines/pipeline/execution/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
@@ -77,7 +79,7 @@ NOT_RELIED_ON = {
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
     "integrations/interface/process_group.py": "_functional_collectives _compile",
-    "launch/unedited/frameworks.py": "_tensor",
+    "integrations/unedited/frameworks.py": "_tensor",
     "engines/sharded/optimizers/quantized.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
     "integrations/interface/loops/batchwise.py": "_skipped",
@@ -106,7 +108,7 @@ NOT_RELIED_ON = {
     "state/state_copies.py": "_foreach_clone",
     "script/loop/steps/shared_batches.py": "_c10d_functional",
     "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
-    "script/variables/objects.py": "_metric_attributes",
+    "integrations/catalogue.py": "_metric_attributes",
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
     "script/variables/kinds.py": (
         "_cython_ _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
@@ -120,7 +122,7 @@ SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabr
 @cache
 def sources():
     paths = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py")}
-    return {name: path.read_text() for name, path in paths.items() if not name.startswith(("lab/", "continual/"))}
+    return {name: path.read_text() for name, path in paths.items() if not name.startswith("lab/")}
 
 
 def patches_for(file):
@@ -144,7 +146,7 @@ def test_every_private_name_of_another_library_is_declared():
         for file, tree in trees.items()
         for name in {*foreign_names(tree, classes)} - declared_for(file)
     ]
-    assert not undeclared, f"declare these in base/internals.py, or add them to NOT_RELIED_ON: {undeclared}"
+    assert not undeclared, f"declare these in an internals.py, or add them to NOT_RELIED_ON: {undeclared}"
 
 
 @pytest.mark.parametrize(
@@ -185,7 +187,7 @@ def test_overridden_private_names_are_declared_and_replaced_methods_have_digests
 def test_a_declaration_is_used_and_fits_the_installed_release(name):
     patch = INTERNALS[name]
     constant = patch.name.upper().replace("-", "_")
-    assert any(constant in source for file, source in sources().items() if file != "base/internals.py")
+    assert any(constant in source for file, source in sources().items() if "/internals.py" not in file)
     if name in ("cuda", "automodel", "torchtitan"):  # they need another build, environment or process
         return
     assert patch.problem() is None, {target: source_digest(target) for target in patch.rewrites}
@@ -272,7 +274,7 @@ def test_a_change_of_a_library_is_noticed(old, new, problem, is_imported, instal
 
 def test_a_changed_method_is_accepted_once_the_doctor_has_proven_it(install, tmp_path, monkeypatch):
     install(LIBRARY.replace("range(steps)", "range(steps + 1)"))
-    monkeypatch.setattr("elaswave.launch.worker.trial.in_use", patches.in_use)
+    monkeypatch.setattr("elaswave.integrations.trial.probe.in_use", patches.in_use)
     with monkeypatch.context() as trial:
         trial.setenv(TRIAL_VARIABLE, "folder")
         OF_LIBRARY.check()

@@ -27,7 +27,7 @@ from elaswave.engines.sharded.fsdp.default_group import in_backward
 from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward
 from elaswave.engines.sharded.gradients.sharded_sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.script.kept import is_sharded
+from elaswave.state.placeholders import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -38,10 +38,9 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers.local_steps import shard_state
 from elaswave.engines.sharded.optimizers.quantized import Quantizer, quantizer_of
 from elaswave.errors import NotElastic
-from elaswave.script.kept import is_sharded
 from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
 from elaswave.state import states
-from elaswave.state.placeholders import ShardedTensorInfo
+from elaswave.state.placeholders import ShardedTensorInfo, is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -15,9 +15,8 @@ from elaswave.engines.sharded.fsdp.in_place import dtensor_for, dtensor_specs_of
 from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.engines.sharded.snapshots.flat_shards import LocalShards
 from elaswave.engines.sharded.snapshots.split_state import split_state
-from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
-from elaswave.state.placeholders import ShardedTensorInfo, is_placeholder, replace_placeholders
+from elaswave.state.placeholders import ShardedTensorInfo, is_placeholder, is_sharded, replace_placeholders
 
 
 def free_shards(registered: RegisteredObjects, aliases: Sequence[torch.Tensor], device: torch.device) -> None:

@@ -12,7 +12,8 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 from elaswave.base.patches import Patch
-from elaswave.launch.unedited import frameworks
+from elaswave.integrations.unedited import frameworks
+from elaswave.launch.worker import arrival
 from elaswave.launch.worker.exit_report import is_worker
 from elaswave.launch.worker.import_hooks import AfterImport
 
@@ -57,10 +58,11 @@ def watch() -> None:
     global _is_undecided
     if is_worker():
         _is_undecided = True
+        arrival.on_join = _note_joined
         AfterImport([entry.module for entry in ENTRIES], _watch_module).begin()
 
 
-def note_joined() -> None:
+def _note_joined() -> None:
     """Stop watching, as the script has joined a job: the frameworks' classes stay as they are."""
     global _is_undecided
     _is_undecided = False
@@ -95,7 +97,7 @@ def _watch(entry: Entry) -> None:
         # In `Trainer(model, TrainingArguments())`, the plain Trainer is looked up before the arguments are made.
         _stop_watching(but=TRAINERS if entry is ARGUMENTS else ())
         if is_first:
-            frameworks.install(uses_accelerate=entry.module == "accelerate", creates_group=False)
+            frameworks.install(uses_framework=entry.module == "accelerate", creates_group=False)
         if not (is_first or is_late):
             return plain_method(self, *arguments, **options)
         elastic = getattr(sys.modules[entry.module], entry.name)
