@@ -57,8 +57,6 @@ nav:
       - differences.md
       - unedited.md
       - fsdp.md
-      - toolkits.md
-      - parity.md
   - Operate:
       - running.md
       - checkpoints.md
@@ -77,7 +75,6 @@ nav:
       - scenarios.md
       - compatibility.md
       - patches.md
-      - limits.md
       - upgrading.md
   - Develop:
       - repository/CONTRIBUTING.md

@@ -43,4 +43,31 @@ For Lightning:
 - Each rank has its own validation, test and sanity check, with torchmetrics and `self.all_gather`; also with a sharded
   model, and before and after `fit`, unless the script names the strategy `elaswave`.
 - If the ranks differ in a monitored value, any can stop the training, and a checkpoint needs all to improve.
+
+Six toolkits were chosen before their code was read, and run with tiny models on two CPU workers. "Elastic" means that a
+replacement of the killed main worker joined, and that the job finished.
+
+- Chronos 3.0.0 (Trainer) and anomalib 2.9.0 (Lightning) were elastic at the first try.
+- scvi-tools 1.4.2 (Lightning): its replacements crashed, and it is elastic now. Its logger keeps `model.history` in the
+  main worker's memory, so that history lacks some epochs before the kill.
+- LightlyTrain 0.18.0 (Fabric) crashed at its first checkpoint, and is elastic now. The replacement may warn of
+  variables that it can't verify.
+- PyLate 1.6.0 (Trainer) fell back, and is elastic now.
+- imagen-pytorch 2.1.0 (Accelerate) still falls back, as it calls `backward` several times for one batch. It doesn't
+  resume by itself, so the job is stopped after a failure.
+
+These toolkits have also run on two CPU workers, but are not part of `make toolkits`:
+
+- Chemprop 2.3.1 is elastic. A new worker replays all steps.
+- NequIP 0.19.1 is elastic. A replacement's training metrics lack their latest maxima.
+- denoising-diffusion-pytorch 2.3.4 is elastic, and is the only one whose bits were compared. They were the same, also
+  in a tiny model's averaged weights. Only its main worker has those weights, so above 1 MB they start over if that
+  worker fails.
+- open-instruct e6c3044 is elastic, as `finetune.py` with ZeRO-3.
+- uni2ts 8d2a08d is elastic in pre-training, where a replacement gets the job's seed. Its loader carries state between
+  epochs, so the replaced rank may get other batches, and ElasWave warns.
+- FlagEmbedding 1.4.2 with `negatives_cross_device` falls back, as its model stores its rank. It doesn't resume by
+  itself, so the job is stopped after a failure, where torchrun trains again from step 1.
+- alignment-handbook 925acdf and open-r1 1416fa0 with DDP fall back, as they pin transformers 4. On CPUs, that release
+  can't load its checkpoint after a failure, with or without ElasWave.
 """

@@ -4,6 +4,8 @@ Gradients are clipped as DeepSpeed's config says. With ZeRO, all workers run the
 worker calls `save_model`, `get_state_dict` or `save_pretrained`, the others wait at `is_main_process`, and send their
 shards. The model's `state_dict()` returns shards, except with ZeRO-1 and 2. A failure before the first step restarts
 all workers.
+
+`DummyOptim` and `DummyScheduler` become torch's classes.
 """
 
 import math

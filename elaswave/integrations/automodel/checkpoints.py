@@ -1,4 +1,8 @@
-"""NeMo Automodel's own checkpoints, with the position of the job in place of each rank's loader and generators."""
+"""NeMo Automodel's own checkpoints, with the position of the job in place of each rank's loader and generators.
+
+They are written synchronously, also at SIGTERM, and resume on any number of workers. They contain `elaswave.json` in
+place of `dataloader` and `rng`, so plain Automodel loads only their weights.
+"""
 
 import json
 from collections.abc import Callable

@@ -10,6 +10,9 @@ of the same step, and a message says so.
 
 Snapshots include frozen weights. A checkpoint that a failure interrupts is written again. A repeated step may be logged
 twice, and there is no progress bar.
+
+The workers need not divide `global_batch_size`, and `dp_size` follows their number. JSONL files, wandb and MLflow
+continue on the next main worker. Comet starts a new experiment.
 """
 
 import copy

@@ -1,4 +1,11 @@
-"""The barriers of a script and its framework, each served in the way that fits its place in the script."""
+"""The barriers of a script and its framework, each served in the way that fits its place in the script.
+
+A barrier waits for all workers that have not failed. It doesn't wait in a batch of a smaller job, or in a batch that is
+repeated for a check. A framework's barrier also doesn't wait where the script sees a single process.
+
+In a training dataset or collator, `main_process_first` is a lock: each process runs the block in turn, as the main
+process.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -7,6 +7,10 @@ A gather then repeats other ranks' values with a warning, and after the training
 One rank may loop alone over a Trainer's evaluation loader. If a rank fails in such a loop, a step of a sharded model is
 repeated, and in any other training the replacement runs its part. Outside of a training, the result lacks that rank's
 batches.
+
+`split_between_processes` gives every worker all items while a rank has no worker. Outside of batches, it also does so
+before the first training run on several nodes. With an imported class, it does so everywhere outside of batches but in
+an unsharded training run of Accelerate.
 """
 
 from elaswave.integrations.interface import exchange
@@ -20,7 +24,7 @@ from elaswave.script.loop.main_worker.main_tasks import main_tasks
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
 ALL_BATCHES = (
     "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches, and a "
-    "length that the script has taken earlier may be too small; see docs/parity.md#evaluations"
+    "length that the script has taken earlier may be too small; see docs/differences.md#evaluations"
 )
 
 

@@ -10,6 +10,13 @@ Where the job waits for a replacement, a collective has all ranks. Elsewhere a v
 
 A message says so; in the second case only if the remaining workers differ in their values. After a training, a missing
 value is an error if the script has asked for its rank, as it may have divided its work.
+
+Before the first training run, up to 1,000 values of 16 MB pass through `collectives/` in the run folder. A script's own
+evaluation may exchange 256 MB for each rank there; beyond that, the script falls back. Ranks that meet with different
+kinds of collectives get an error. A replacement reads the results by the script's line. So it may leave out calls, as
+when it finds a cache that the script has filled.
+
+The journal records only the shapes of a result above 16 MB, or above 64 KB in an evaluation.
 """
 
 import json

@@ -1,4 +1,17 @@
-"""Decides how a job reads a training loader that its framework doesn't divide, so that each rank has its own."""
+"""Decides how a job reads a training loader that its framework doesn't divide, so that each rank has its own.
+
+Each rank has its own loader:
+
+- with the Trainer, if `get_train_dataloader` returns one that it has not prepared, has changed since, or has given a
+  `DistributedSampler`;
+- with Lightning and Fabric, if the loader has the script's own class or `__iter__`, or a `DistributedSampler`; or with
+  `use_distributed_sampler=False`;
+- with all three, if a stream gives ranks 0 and 1 different first batches, unless Accelerate dispatches it.
+
+Three kinds of job read the data as a single process, and divide its batches: a program that imports an elastic class or
+names the strategy, TRL's trainers that generate, and a run that an earlier release has begun. Like `job.steps` and
+`job.share`, they don't call the `__iter__` of a `DataLoader` subclass over a map-style dataset.
+"""
 
 import copy
 from collections.abc import Callable, Iterator

@@ -12,6 +12,14 @@ During a training, `all_reduce` and `reduce` take a tensor of more than 2^18 ele
 in a batch. They need about four times its memory on any number of ranks, and it must have the same size on all.
 Smaller tensors, subgroups, model-parallel batches, a job that has shrunk, a framework's evaluation, and reductions
 before or after the training need up to three times the tensor for each rank.
+
+Every collective of `torch.distributed` and `torch.distributed.nn` works. An asynchronous collective is complete when it
+returns. Gradients flow through `all_gather(sync_grads=True)` of Lightning and Fabric, `all_gather` and `all_reduce` of
+`torch.distributed.nn`, and the script's own autograd functions. Each rank receives the tensors of all ranks, so a
+reduction's time grows with their number.
+
+If batches call collectives, a rank without a batch in an epoch's last step gets an early batch. The other ranks gather
+its values, but its loss counts as nothing.
 """
 
 import sys
@@ -86,7 +94,7 @@ SERVED_ALONE = (
 """The operations with which scripts combine results. One worker can answer them where it has the data of all ranks."""
 SEES_ONE_PROCESS = (
     "needs other ranks where a worker acts as the only process",
-    "call it elsewhere; see docs/parity.md",
+    "call it elsewhere; see docs/differences.md",
 )
 OF_OTHER_RANK = ("has the subgroup of the rank that this worker was before a failure", "resume with all workers")
 NOT_TOGETHER = ("meets another call of a rank outside of its group", "let all ranks call it, each in its own group")

@@ -7,9 +7,14 @@ evaluation in rounds. Where ranks are imitated, the rest depends on where the sc
 - In a script's evaluation a worker has all batches, so it is the only process.
 - Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
 
-docs/parity.md#where-a-worker-is-not-one-rank lists where that happens without a failure. In a script's evaluation, the
-indices of the batches then count those of all ranks. Right after it, a collective may return only this worker's value,
-with a warning.
+docs/differences.md#where-a-worker-is-not-one-rank lists where that happens without a failure. In a script's evaluation,
+the indices of the batches then count those of all ranks. Right after it, a collective may return only this worker's
+value, with a warning.
+
+Where the script sees a single process, `WORLD_SIZE` keeps its value, and `gather_for_metrics` returns its argument.
+Before the first training run, the workers of a node wait for each other at such a loop's first collective.
+
+A Trainer that resumes keeps the world size of its run while it trains.
 """
 
 import os

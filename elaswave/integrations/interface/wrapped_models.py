@@ -3,6 +3,8 @@
 No model is wrapped here, so its class, its attributes and the keys of its state stay its own. Code that reads
 `model.module` gets the model. Code that asks with `hasattr` or `getattr` learns that there is no wrapper: it then takes
 the model as it is, removes no prefix from keys, and comes to an end when it unwraps in a loop.
+
+That also holds for the Trainer's `model_wrapped` and Lightning's `trainer.model`.
 """
 
 import dis

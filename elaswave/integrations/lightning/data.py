@@ -1,4 +1,8 @@
-"""The batches of an epoch as Lightning's Trainer has them with DDP: their order, their number, and their steps."""
+"""The batches of an epoch as Lightning's Trainer has them with DDP: their order, their number, and their steps.
+
+Lightning asks for the training data after its sanity check. A sharded job asks before that check, and so does a job on
+several nodes that doesn't reload its loaders. If the check may have changed the data, ElasWave warns.
+"""
 
 import math
 from collections.abc import Iterator, Sequence

@@ -2,6 +2,12 @@
 
 A loader with the script's own `DistributedSampler` is used as it was made, also in a replacement. Its class need not
 accept a sampler.
+
+After `fit`, `Trainer.predict` divides the data as with DDP, unless that Trainer has `devices=1`.
+
+If the script names the strategy, every worker sees all batches of a validation, gets each sample once, and logs over
+all of them. The workers still divide forward passes such as `self.net(x)`. Outside of `fit`, each worker runs all of
+`test` and `validate`.
 """
 
 from typing import Any

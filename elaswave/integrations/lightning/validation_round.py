@@ -12,6 +12,14 @@ Between two passes, the module, the script's callbacks and its global variables 
 tensor that is too large for that. What earlier passes print or write comes from guesses. Logged rows and
 `trainer.save_checkpoint` wait for the last pass. If a missing rank's loader has no `DistributedSampler`, that rank gets
 the survivor's loader, and a message says so. `on_validation_start` and `on_validation_end` run once on each worker.
+
+With collectives, each pass runs from `on_validation_epoch_start` to `on_validation_epoch_end`. So:
+
+- A script must swap averaged weights in and out both within a pass, or both around it. Otherwise the job ends with an
+  error.
+- A collective in `on_validation_start` or `on_validation_end` lacks the missing rank.
+- The missing rank begins with the survivor's variables.
+- Tensors beyond 256 MB in the module and its callbacks, or 16 MB elsewhere, are not restored between passes.
 """
 
 import copy

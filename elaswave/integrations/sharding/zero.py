@@ -11,6 +11,8 @@ demands. With stages 1 and 2:
   divided among the devices, where DeepSpeed divides 16.
 - Frozen weights take only the 2 bytes if they are loaded in bfloat16. In float32, another 4 bytes are divided.
 - The Trainer frees master weights and optimizer state when `train()` returns.
+
+`"auto"` values are filled in as usual. Schedule-free optimizers are not elastic below stage 3.
 """
 
 from collections.abc import Mapping

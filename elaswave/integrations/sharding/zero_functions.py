@@ -3,6 +3,8 @@
 With stage 3, all workers enter `GatheredParameters`. With `modifier_rank=0`, all keep the main worker's changes;
 without one, changes are dropped. It is not elastic with another `modifier_rank`, with a backward pass through it, or
 between `prepare` and the first step. The functions of `deepspeed.comm` are those of `torch.distributed`.
+
+`deepspeed.comm` offers rank, size, `barrier`, `broadcast`, `all_reduce` and `all_gather`.
 """
 
 import sys

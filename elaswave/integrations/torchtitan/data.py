@@ -8,6 +8,9 @@ large state gets a warning, and reads more data again. At the end of finite data
 of its last document when it resumes. With `validator.steps = -1`, a validation takes all batches of each loader.
 
 A worker sends 256 KiB of these states in a step, so a large state takes several steps.
+
+A loader's compressed state may take 24 MiB divided by the number of loaders, and at least 256 KiB. A loader with a
+larger state reads again from its last shared state. A validation takes `validator.steps` batches from each loader.
 """
 
 import base64

@@ -11,6 +11,10 @@ Other releases, and torchtitan's further trainers, as for Flux, fall back to res
 
 Without a global batch size, the workers at the start decide it. The workers need not divide a step evenly, but some
 then idle. With more shards than experts, some workers hold no expert, and the all-gather is padded.
+
+ElasWave sets `parallelism.spmd_backend` to `partial_dtensor`, and fixes a missing `debug.seed`. It turns off CUDA
+graphs, `enable_fsdp_symm_mem` and `checkpoint.async_mode`. Unless numerics are `fast`, it also turns off the autotuning
+of flex attention. `--compile.enable` works.
 """
 
 import copy

@@ -3,6 +3,9 @@
 torch has no backward pass for flex attention on a CPU. So the tests put plain attention in its place, under context
 parallelism within a subclass of torchtitan's `FlexAttention`. With `--compile.enable`, a tiny Llama has survived a kill
 with the bits of a healthy run.
+
+TensorBoard and wandb continue on the next main worker. `global_max_loss` is the largest loss of a batch. The routers'
+biases are updated from the tokens of the whole step.
 """
 
 import logging

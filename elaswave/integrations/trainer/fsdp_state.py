@@ -6,6 +6,8 @@ All flags but `args.fsdp` say that FSDP is off in these cases, and a message say
 - until `train()` in a subclass with its own constructor, which might shard models itself, as TRL's do with a reference;
 - in TRL's trainers that generate, which have the full weights while they generate and send them;
 - in the private methods that save or load, such as `_save`, where the main worker has the full weights.
+
+The flags are `args.fsdp`, `is_fsdp_enabled`, `is_fsdp2`, `distributed_type` and `state.fsdp_plugin`.
 """
 
 from collections.abc import Iterator

@@ -10,6 +10,11 @@ The folder leaves out frozen weights, so a resume with other frozen weights rais
 
 `save_model` sends each shard to the main worker, which collects one tensor at a time in `TMPDIR`. For ZeRO with bf16 it
 writes bfloat16.
+
+A checkpoint always contains the full weights of adapters. It lacks those of other models if it was written at SIGTERM.
+It also lacks them with `SHARDED_STATE_DICT`, or with ZeRO-3 without `gather_16bit_weights_on_model_save`, unless
+`load_best_model_at_end` or `push_to_hub` needs them. `save_total_limit` deletes an old checkpoint only when the new one
+is complete.
 """
 
 import json

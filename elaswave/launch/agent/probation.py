@@ -19,6 +19,8 @@ script loads itself doesn't count, as it loads that again after a fallback.
 
 On several nodes, those that have begun the job fall back together, and a node that has joined later ends. If too few
 nodes fall back, they wait for `elasticity.wait_for_workers_s`, and then end.
+
+The second run decides the job's exit status.
 """
 
 import signal

@@ -165,7 +165,7 @@ def _blamed_on_collective(error: BaseException) -> BaseException:
     if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
         return error
     reason = f"has returned a guess for a rank without a worker, and the script has then raised {error!r}"
-    return errors.NotElastic("a collective", call, reason, "let it accept other values there, see docs/limits.md")
+    return errors.NotElastic("a collective", call, reason, "let it accept other values there, see docs/replacements.md")
 
 
 def send(error: BaseException) -> bool:

@@ -9,6 +9,9 @@ Imports no torch: frameworks ask before the script has joined its job.
 Network calls are repeated. If the main worker's node is gone, the last rank exits, and the successor takes its device.
 Its open files, and its runs of W&B and MLflow, continue. A framework's own checks for the main worker count as setup
 only with `elasticity.script_state=explicit`.
+
+Even a `print` under `if is_main` counts as setup, and so does an unedited script's read of `RANK` or `LOCAL_RANK`.
+Under a framework, the replacement of rank 0 becomes the main worker also without such a setup.
 """
 
 import json

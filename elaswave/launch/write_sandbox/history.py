@@ -30,7 +30,15 @@ another file system, it is copied once. A step that writes no file costs nothing
 Of what the setup itself creates, only folders without data are hidden. So a script that counts its own files, or
 folders that it renames into place, gets another number in a new worker. So may a child program, and a standby that
 looks before the first workers have begun to train. A folder that the setup has only filled, without a look at its
-files, is filled again in the sandbox. docs/limits.md has the other exceptions.
+files, is filled again in the sandbox.
+
+On other nodes, the history needs a shared run folder. A setup finds the real files instead:
+
+- if the earlier checkpoint can't be kept, which is logged. Keeping it needs three times its size in free space, and a
+  worker copies at most 16 GB;
+- after two new workers in a row have failed in their setup, which is logged;
+- on remote storage, and beyond 10,000 new files in one folder;
+- if a child program wrote them, if they are open since the setup, or if they are updated with `r+`.
 """
 
 import ctypes

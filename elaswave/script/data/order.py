@@ -45,7 +45,7 @@ UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
 PIECE_INDICES = 1 << 14  # indices that are read at a time
 HIDDEN_GROUP = (
     "a sampler asks for the process group, and finds none, as the job divides its batches among the ranks. If it would "
-    "divide or shuffle by rank, the ranks get other samples than with torchrun; see docs/parity.md#data"
+    "divide or shuffle by rank, the ranks get other samples than with torchrun; see docs/differences.md#data"
 )
 
 

@@ -16,7 +16,7 @@ from elaswave.script.data.streams import NO_BATCH, LoaderProcessInit
 ITERATION = ("__iter__", "_get_iterator")
 NOT_ITERATED = (
     "{kind} has its own iteration, which this job doesn't call: it loads each batch by the loader's sampler, data set "
-    "and collate_fn. If that iteration changes batches, move the change there; see docs/parity.md#data"
+    "and collate_fn. If that iteration changes batches, move the change there; see docs/differences.md#data"
 )
 
 

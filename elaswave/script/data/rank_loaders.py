@@ -47,11 +47,12 @@ UNREPEATABLE = (
 )
 HAS_CHANGED = (
     "the script's loader has changed since it was made, and the one that this worker makes for rank {rank} lacks that "
-    "change. From epoch {epoch} on, that rank may get other batches than without a failure; see docs/parity.md#data"
+    "change. From epoch {epoch} on, that rank may get other batches than without a failure; see "
+    "docs/differences.md#data"
 )
 LACKS_EPOCHS = (
     "the script's loader carries a state from one epoch to the next, and this new worker has not read earlier ones. "
-    "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/parity.md#data"
+    "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/differences.md#data"
 )
 
 

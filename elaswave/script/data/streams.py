@@ -8,6 +8,9 @@ reads it from the start.
 
 Each lane restarts by itself. The job warns of that once: after its first step if the shards don't divide evenly among
 the lanes, and otherwise when one lane has restarted and another is more than a batch from its end.
+
+If Accelerate or the Trainer divides a stream by its shards, all ranks share the remaining batches once one rank's
+shards have ended.
 """
 
 import copy

@@ -51,14 +51,14 @@ OTHER_VALUE = (
 )
 UNPROVEN = (
     "the new rank {rank} takes the survivor's {paths} in step {step}, which both ranks had alike so far; "
-    "see docs/limits.md"
+    "see docs/replacements.md"
 )
 UNLIKE = (
     "the new rank {rank} has computed another {paths} in step {step} than the survivors, which never differed before. "
     "If that comes from gradients or weights, which they have changed since, what the script has made of it may be "
-    "wrong. See docs/limits.md"
+    "wrong. See docs/replacements.md"
 )
-STARTS_OVER = "{paths} starts over: only rank {rank} had it, and it is too large to be copied. See docs/limits.md"
+STARTS_OVER = "{paths} starts over: only rank {rank} had it, and it is too large to be copied. See docs/replacements.md"
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
 

@@ -7,11 +7,12 @@ These are numbers, strings, lists, dicts, tensors and arrays, in variables or in
 Of a growing list, only the new entries are sent. If the main worker fails between the end of its work and that moment,
 the changes of that step are lost.
 
-docs/limits.md has the sizes. A warning names a value that is too large when it first changes. A variable to which each
-step binds a new large tensor looks like a batch, and isn't sent. A tensor on a GPU is sent a step later, so that no
-step waits for it; the next main worker names what is one step old. Some values are compared piece by piece, so their
-first change is found some steps later: an entry in the middle of more than 1,024, an object in a long list, and a layer
-of a deep model.
+The limits are 256 KB for a tensor, 1 MB for a step's changes, and 32 MB in all. Beyond them, the largest values start
+over after a failure. A warning names a value that is too large when it first changes. A variable to which each step
+binds a new tensor above 16 KB looks like a batch, and isn't sent; a script should change that tensor in place. A tensor
+on a GPU is sent a step later, so that no step waits for it; the next main worker names what is one step old. Some
+values are compared piece by piece, so their first change is found some steps later: an entry in the middle of more than
+1,024, an object in a long list, and a layer of a deep model.
 """
 
 import base64

@@ -4,14 +4,36 @@ These are numbers, strings, tensors and arrays, also within lists, dicts and obj
 a meter, counts like one of the script's own. So do the local variables of an installed toolkit that runs the loop, and
 the attributes of its trainer object.
 
-docs/limits.md#a-ranks-variables lists what is not copied. A replacement names a library's object that was not copied if
-its attributes have changed; a change within its state in C is not seen. A large module that only this rank has starts
-over with its counters.
+A replacement names a library's object that was not copied if its attributes have changed; a change within its state in
+C is not seen. A large module that only this rank has starts over with its counters.
 
 Most variables are compared whole, also all layers of the script's own modules. A replacement names those that are too
 large for that in one message; within a library's object, only if that has changed on a survivor. Writes through
 `tensor.data` to a large tensor, or to a part of an object, may be found late. The message names such a tensor only if a
 survivor has also changed it, and no earlier change was found.
+
+These values are not copied:
+
+- A large value that lasts, such as averaged weights. The replacement gets the survivors' value, which is right if all
+  ranks have the same. This is logged.
+- A library's large module that only this rank has. It starts over, which is logged.
+- A large value of one step, such as the logits. If the worker failed after the backward pass, the replacement gets a
+  placeholder, which is logged.
+- A library's object with an iterator, a lock, state in C, over 256 inner objects, or a dict of over 8,192 keys, and the
+  local variables of the frameworks and of a library's generators. The replacement keeps the result of its replay, and
+  gets what all survivors have in common.
+- Loggers, progress bars, data sources, the frameworks' own objects, and a library's object with a file or a thread. The
+  replacement keeps the result of its replay.
+
+If a rank fails with all its neighbours, its replacement gets the variables that all ranks have in common. This is
+logged.
+
+In the following containers, a change in the middle may be found late, or never. Reading and appending are safe, and a
+checkpoint compares all entries.
+
+- a list of more than 65,536 entries; a dict, deque or set of more than 1,024;
+- a container of more than 8 tensors, arrays or objects, if it is a changed list or has more than 64 entries;
+- a numpy array above 256 KB, or one of more than 8 in a container.
 """
 
 from collections.abc import Callable, Collection

@@ -17,7 +17,12 @@ files of that save. Other paths that a script names, and the folders of scripts 
 owner.
 
 A thread of its own renews the file. Storage that stalls delays a job's start by 30 s, its end by 10 s, and no step. The
-job looks for a new owner right before it publishes or deletes; docs/limits.md has the gaps that remain.
+job looks for a new owner right before it publishes or deletes. The thread renews the file every 2 s on a disk, and
+every 10 s elsewhere. A mount must show the new file within a minute. Three gaps remain:
+
+- If three renewals in a row fail, a second job could take over. The job warns of that.
+- While all workers of a job restart, nobody renews the lease.
+- A job that freezes right before it publishes or deletes still completes that one operation.
 """
 
 import json

@@ -59,7 +59,7 @@ def test_the_matrix_has_every_python_and_the_manual_every_cell():
 
 
 def test_the_manual_lists_exactly_the_toolkits_and_releases_that_are_run():
-    table = (ROOT / "docs/toolkits.md").read_text().partition("\n| toolkit | release |")[2].partition("\n\n")[0]
+    table = (ROOT / "docs/transformers.md").read_text().partition("\n| toolkit | release |")[2].partition("\n\n")[0]
     listed = re.findall(r"^\| (.+?) \| (.+?) \|", table, re.MULTILINE)
     assert listed == [(toolkit.name, toolkit.release) for toolkit in TOOLKITS]
 

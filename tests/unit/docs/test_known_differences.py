@@ -34,5 +34,5 @@ def test_recording_takes_off_what_is_mended_and_adds_nothing():
 
 
 def test_the_manual_has_each_intended_difference_with_its_reason():
-    page = (Path(__file__).parents[3] / "docs/parity.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/differences.md").read_text()
     assert known.table() in page, f"the page needs this table:\n{known.table()}"

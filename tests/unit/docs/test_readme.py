@@ -38,7 +38,7 @@ def test_the_first_pages_are_short_and_each_ends_with_a_link_to_the_next() -> No
     for framework in ("transformers", "accelerate", "lightning"):
         names = ("quickstart", framework, "running", "differences")
         pages = [(ROOT / f"docs/{name}.md").read_text() for name in names]
-        assert sum(len(page.split()) for page in pages) <= 5000
+        assert sum(len(page.split()) for page in pages[:-1]) <= 4500  # the last page is for look-up
         for page, following in zip(pages, names[1:], strict=False):
             assert f"]({following}.md)" in page.partition("\n## Next\n")[2]
 

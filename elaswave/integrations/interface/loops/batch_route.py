@@ -6,6 +6,10 @@ A route is safe if each part of it is one of these. Anything else may count the 
 - Generators that pass batches on with `yield from`, or with a `for` that `generator_loops` accepts.
 - `map` over one source, and `itertools.chain`: they keep nothing of a batch.
 - `enumerate`, if its count can be set.
+
+So progress bars such as tqdm and generator expressions are safe. A generator's `for` must neither end early nor carry a
+variable between batches. `enumerate` is not safe if a variable holds the iterator within it. `next`, `zip`, `islice`
+and `cycle` are not safe.
 """
 
 import ctypes

@@ -4,6 +4,9 @@ As under torchrun, the Trainer calls a dataset's `set_epoch` before each epoch, 
 the default random one does; with one worker, always. Accelerate does the same for every prepared loader. It counts the
 loops that ran to their end, or takes `loader.set_epoch`. Lightning and Fabric don't call it. New workers and resumed
 runs make the same calls.
+
+Two things differ from torchrun. After `load_state`, Accelerate continues its count of epochs. With Lightning, a stream
+gets the number of each pass.
 """
 
 from collections.abc import Mapping

@@ -10,6 +10,8 @@ asynchronous save that never ended, counts as a checkpoint.
 Some scripts warm their kernels with real steps before they load. So the stop comes after at most 32 steps, but before
 the step of the first save, and before rank 0 calls `torch.save`. A file that rank 0 has replaced with `torch.save`
 before its first step is restored. All processes are killed, so that no signal handler or `finally` saves.
+
+The check doesn't see data or counters, so a script that repeats its first batches passes.
 """
 
 import atexit

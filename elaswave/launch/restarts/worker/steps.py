@@ -5,6 +5,8 @@ does. So one call is followed: the first that ends. It is known by its optimizer
 
 The count begins at 0, or at the optimizer's own count if the script has loaded one. Warm-up steps count only at the
 first start.
+
+Steps that a `GradScaler` skips don't count. `top` and `report` show the counted steps, and injected faults use them.
 """
 
 import os

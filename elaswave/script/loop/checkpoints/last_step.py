@@ -6,8 +6,15 @@ lines again. A healthy job writes no checkpoint for that.
 It keeps the script's variables as the training has left them. If Lightning then loads other weights, as for
 `ckpt_path="best"`, two workers also keep the trained ones in host memory.
 
-docs/replacements.md#after-the-training says when the job can't restart. If a rank has failed before Lightning's
-`predict` then, the survivors divide all data among themselves, and say so.
+Lightning's hooks at the last epoch's end, or a scheduler's step after the last loop, may count twice. Work under
+`is_last_process` is never repeated after the training. The job can't restart:
+
+- if no replacement is coming, or the training has stopped early;
+- if the weights have changed since, as by `load_best_model_at_end`, or the script has dropped its trainer;
+- after any but the script's first training run, unless `checkpoint.every_steps` is set.
+
+A collective then lacks the failed rank, which is an error if the script has asked for its rank. If a rank has failed
+before Lightning's `predict`, the survivors divide all data among themselves, and say so.
 """
 
 from collections.abc import Callable

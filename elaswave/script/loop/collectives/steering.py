@@ -9,6 +9,9 @@ Its weights are right, but a rank's sums lack batches, so the message names the 
 
 A value also stands in if the job was started with fewer workers than its world size. A message names the collective and
 the use.
+
+A save of the best model counts as a use, too. A job also can't shrink while a collective needs the failed rank's part
+of an evaluation.
 """
 
 import sys

@@ -7,6 +7,10 @@ gradients until the step's batches are done, and can sum them again; see `PassSt
 Above 2^28 elements, a worker doesn't keep a step's gradients. If the scales of the exact sums then don't fit, that step
 is computed again, and a message says so. An unedited script of the Trainer or Lightning keeps its gradients within the
 same limit, unless its model is sharded on GPUs.
+
+The limit is 0.5 GB in bf16, and counts the trained parameters times the accumulated batches. Above it, a sharded
+model's loop of Accelerate or Fabric falls back if it can't shrink, or if it advances another iterator for each batch.
+`training.numerics=fast` has no scales, and so no limit.
 """
 
 from collections.abc import Collection, Sequence

@@ -6,6 +6,8 @@ logged results of the collectives since. A collective itself is none, as it lies
 Safe points are the start of a step, the end of its last backward pass, and the end of an evaluation of the Trainer or
 Lightning. On a GPU, the start of a step is one only if it begins a loop, or if no tensor has to be read for it. The
 variables go to `snapshot.copies` neighbours, and ElasWave's checkpoints contain them for every rank.
+
+The results since the safe point may have 256 MB. Beyond that, a job continues after a failure as without a replacement.
 """
 
 import time
@@ -42,11 +44,11 @@ NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
 LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
 TOO_LARGE = (
     "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
-    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/limits.md"
+    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/replacements.md"
 )
 COMPARED_IN_PART = (
     "the variables of rank {rank} may lack a recent change within {paths}: too large to be compared whole in every "
-    "step. If the script only reads that, or appends to it, nothing is lost. See docs/limits.md"
+    "step. If the script only reads that, or appends to it, nothing is lost. See docs/replacements.md"
 )
 
 

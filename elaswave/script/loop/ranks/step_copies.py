@@ -16,6 +16,9 @@ hook before the update. Sparse gradients are not copied. Without a copy, the rep
 A single survivor can't show what is the same on all ranks. The replacement then takes only values that were never found
 to differ, and a message names them. For that, the ranks compare their variables at updates 1, 2, 4 and so on, and as
 often at each collective after `backward`. These comparisons synchronize a GPU.
+
+A small copy has up to 16 MB. A large copy has up to 2 GB on a CPU, or a quarter of the GPU memory that the training has
+never needed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,7 +38,7 @@ HOST_BYTES_MAX = 2 << 30
 DEVICE_SHARE = 0.25  # of the memory that the training has never needed; a recovery holds the copies twice
 NEWER_STATE = (
     "the new rank {rank} repeats the lines behind backward in step {step} with the survivors' newer gradients and "
-    "weights. What the script itself reads from those may be wrong in that step; see docs/limits.md"
+    "weights. What the script itself reads from those may be wrong in that step; see docs/replacements.md"
 )
 
 

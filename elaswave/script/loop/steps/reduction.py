@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
 RESCALED = (
     "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
-    "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
+    "exact sums. What it counts is undone, but what it prints appears twice; see docs/differences.md"
 )
 Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
 

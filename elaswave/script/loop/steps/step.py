@@ -1,4 +1,14 @@
-"""One step of a training loop: its batches are handed out to the script, until `reduction` has them all."""
+"""One step of a training loop: its batches are handed out to the script, until `reduction` has them all.
+
+While each rank has a worker, an unedited script of the Trainer or Lightning repeats only these batches:
+
+- with a sharded model on GPUs, each worker's first batch in steps 1, 2, 4, 8 and so on;
+- one batch of a replacement's first whole step, to find silent data corruption;
+- a few more for that purpose, with `elasticity.recheck`, or if the script imports the elastic classes;
+- a step whose large gradients don't fit the scales of the exact sums; see `rank_gradients`.
+
+A job that shrinks also checks for state that is carried between batches. If it finds any, the job saves and ends.
+"""
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
@@ -29,7 +39,7 @@ if TYPE_CHECKING:
 
 CHECKS_DETERMINISM = (
     "the model is sharded on accelerators, so a few batches are computed twice, to check that steps can be repeated. "
-    "What they count is undone, but what they print appears twice; see docs/parity.md#batches-that-are-computed-twice"
+    "What they count is undone, but what they print appears twice; see docs/differences.md"
 )
 Watcher = AbstractContextManager[Any] | None  # sees the operations of a batch
 
