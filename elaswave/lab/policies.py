@@ -16,7 +16,8 @@ from elaswave.base.grouping import grouped
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
-from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task, buckets, cut
+from elaswave.engines.pipeline.planner.pipeline_resharding import cut
+from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task, buckets
 from elaswave.engines.pipeline.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
 

@@ -22,7 +22,8 @@ from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.meter import LAYER_WORDS
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.plan_changes import PlanNews
-from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, layers_gib_of
+from elaswave.engines.pipeline.planner.pipeline_resharding import layers_gib_of
+from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES, make_plan, step_time
 from elaswave.run.event_fields import Costs, Slow
 

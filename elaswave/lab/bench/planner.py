@@ -12,7 +12,7 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
-from elaswave.engines.pipeline.planner.plan import cut
+from elaswave.engines.pipeline.planner.pipeline_resharding import cut
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, complete, spread, summary
 from elaswave.lab.simulator import pipeline

@@ -12,7 +12,8 @@ from elaswave.config import Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile, Clocks, choose
 from elaswave.engines.pipeline.planner.microbatch_resharding import path_through
-from elaswave.engines.pipeline.planner.plan import PASSES, cut, fractions
+from elaswave.engines.pipeline.planner.pipeline_resharding import cut, fractions
+from elaswave.engines.pipeline.planner.plan import PASSES
 from elaswave.lab.policies import ROOM
 
 # Plans for very many workers, as arrays: the same decisions as `scheduler.make_plan`, without an object per worker.
@@ -106,7 +107,7 @@ def plan_at_scale(
 def fluid_cuts(costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int) -> Cuts:
     """Return stage boundaries that differ by micro-batch, so that on average each stage's work fits its capacity.
 
-    They are the cuts of the planner's `plan.fluid_cuts`, with equal cuts grouped.
+    They are the cuts of the planner's `pipeline_resharding.fluid_cuts`, with equal cuts grouped.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
     begins = np.array(sorted({0, *num_high.tolist()} - {num_micro_batches}), np.int64)

@@ -1,58 +1,13 @@
 """The plan of a view: which member computes what, has which layers, and sums gradients with which others."""
 
-import math
-from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import accumulate, pairwise
-
-import numpy as np
 
 from elaswave.base.grouping import grouped
 from elaswave.config import ZeroLayout
 from elaswave.core.profile import Profile
-from elaswave.errors import ConfigError
 from elaswave.state.zero import interleaved_layout, snapshot_ring
-
-BYTES_PER_PARAMETER = 16  # on each worker that holds its layer: two versions of the weight, and the gradient sum
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemoryLimit:
-    """Memory that layers need, and the limit per worker; shared weights count for every layer that uses them."""
-
-    layer_bytes: tuple[int, ...] = ()
-    limit_bytes: float = math.inf
-
-    def holds(self, layers_by_stage: Iterable[Sequence[int]]) -> bool:
-        """Return whether the layers of every stage fit within the limit."""
-        return not self.layer_bytes or all(
-            sum(self.layer_bytes[layer] for layer in layers) <= self.limit_bytes for layers in layers_by_stage
-        )
-
-
-NO_MEMORY_LIMIT = MemoryLimit()
-
-
-def memory_limit_of(profile: Profile, limit_gib: float) -> MemoryLimit:
-    """Return the memory limit for workers that have `limit_gib` for their layers; 0 means no limit."""
-    if not limit_gib:
-        return NO_MEMORY_LIMIT
-    sizes = [0] * profile.num_layers
-    for elements, users in zip(profile.unit_elements, profile.users, strict=True):
-        for layer in users:
-            sizes[layer] += elements * BYTES_PER_PARAMETER
-    return MemoryLimit(layer_bytes=tuple(sizes), limit_bytes=limit_gib * 2**30)
-
-
-def layers_gib_of(memory_bytes: int, bytes_each: int) -> float:
-    """Return the `planner.layers_gib` that would fill a device, or 0 if the device's size is unknown.
-
-    That setting counts `BYTES_PER_PARAMETER` for each parameter, which really needs `bytes_each` on the device.
-    """
-    return memory_bytes / bytes_each * BYTES_PER_PARAMETER / 2**30
-
 
 FORWARD, INPUT, WEIGHTS = range(3)  # passes through a layer: forward, backward for its inputs, backward for its weights
 PASSES = 3  # number of passes; each is assumed to cost the same
@@ -191,88 +146,6 @@ def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket
     )
 
 
-# Cuts are P + 1 bounds for P stages: stage p computes layers [cuts[p], cuts[p + 1]).
-
-
-def cut(
-    costs: Sequence[float],
-    capacities: Sequence[float],
-    *,
-    memory: Sequence[float] = (),
-    limit: float = math.inf,
-    delays: Sequence[float] = (),
-) -> tuple[int, ...]:
-    """Return the bounds of contiguous stages that minimise the maximum of delay + cost / capacity; exact, O(P L^2).
-
-    Of equally good cuts, the one with the leftmost last bound is taken, then the leftmost bound before it, and so on. A
-    stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, a stage may have;
-    `delays` has, per layer, that of a stage which begins with it.
-    """
-    _check_costs_and_capacities(costs, capacities)
-    num_layers = len(costs)
-    memory = memory or [0] * num_layers
-    bounds = np.arange(num_layers + 1)
-    cost_below = np.array(prefix_sums(costs))
-    memory_below = np.array(prefix_sums(memory))
-    may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
-    width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
-    cost = cost_below[:, None] - cost_below
-    size = memory_below[:, None] - memory_below
-    load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
-    delay = np.zeros(len(bounds))
-    delay[: len(delays)] = delays
-    # Dynamic programming: `best_maximum[b]` is the best result for the first b layers on the stages so far.
-    best_maximum = np.where(bounds == 0, 0.0, np.inf)
-    maximum = np.empty_like(cost)
-    starts_by_stage: list[np.ndarray] = []
-    for capacity in capacities:
-        if capacity > 0:
-            np.divide(load, capacity, out=maximum)
-            maximum += delay
-            np.maximum(maximum, best_maximum, out=maximum)
-            starts_by_stage.append(maximum.argmin(axis=1))
-            best_maximum = maximum[bounds, starts_by_stage[-1]]
-        else:
-            starts_by_stage.append(bounds)
-    if not np.isfinite(best_maximum[-1]):
-        why = f"the layers of {sum(memory):.0f} bytes fit in no cut; use more stages or bounds"
-        if max(memory) > limit:
-            why = f"layer {memory.index(max(memory))} of {max(memory):.0f} bytes fits in no stage"
-        raise ConfigError("limit", limit, why)
-    cuts = [num_layers]
-    for starts in reversed(starts_by_stage):
-        cuts.append(int(starts[cuts[-1]]))
-    return tuple(reversed(cuts))
-
-
-def fluid_cuts(
-    costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
-) -> tuple[tuple[int, ...], ...]:
-    """Cut the layers into stages differently for each micro-batch, to balance stages by fractions of a layer.
-
-    The mean of the cuts is the ideal fractional cut, within 1 / micro-batches. Each bound is the floor or the ceiling
-    of its ideal. The micro-batches that get the ceiling are spread evenly (bit reversal), and are the same for all
-    bounds as far as possible, so that bounds within one layer never cross.
-    """
-    low, num_high = fractions(costs, capacities, num_micro_batches)
-    cut_by_level: dict[int, tuple[int, ...]] = {}  # a cut depends only on how many thresholds its rank has reached
-    thresholds = sorted(set(num_high.tolist()))
-    cuts = []
-    for rank in _bit_reversed(num_micro_batches):
-        level = bisect_right(thresholds, rank)
-        if level not in cut_by_level:
-            cut_by_level[level] = tuple((low + (rank < num_high)).tolist())
-        cuts.append(cut_by_level[level])
-    return tuple(cuts)
-
-
-@lru_cache(maxsize=64)
-def _bit_reversed(count: int) -> tuple[int, ...]:
-    """Return the position of each number below `count` when they are sorted by their reversed binary digits."""
-    digits = max(count - 1, 1).bit_length()
-    return tuple(sorted_positions([int(f"{number:0{digits}b}"[::-1], 2) for number in range(count)]))
-
-
 def sorted_positions(keys: Sequence[int], *, first: int = 0, reverse: bool = False) -> list[int]:
     """Return the position of each key in sorted order, counted from `first`; equal keys keep their order."""
     positions = [0] * len(keys)
@@ -281,30 +154,6 @@ def sorted_positions(keys: Sequence[int], *, first: int = 0, reverse: bool = Fal
     return positions
 
 
-def fractions(
-    costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
-) -> tuple[np.ndarray, np.ndarray]:
-    """Find the fractional bounds that divide the layers' costs in proportion to the stages' `capacities`.
-
-    Returns two (P + 1,) int64 arrays: each bound's floor, and the number of micro-batches that get its ceiling.
-    """
-    _check_costs_and_capacities(costs, capacities)
-    if min(costs) <= 0:
-        raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
-    cost_below = prefix_sums(costs)
-    capacity_below = np.array(prefix_sums(capacities))
-    ideal = np.interp(capacity_below / capacity_below[-1] * cost_below[-1], cost_below, np.arange(len(cost_below)))
-    low = np.floor(ideal).astype(np.int64)
-    return low, np.rint((ideal - low) * num_micro_batches).astype(np.int64)
-
-
 def prefix_sums(values: Iterable[float]) -> list[float]:
     """Return the sum of the values below each bound; the list begins with 0, and ends with the sum of all."""
     return list(accumulate(values, initial=0.0))
-
-
-def _check_costs_and_capacities(costs: Sequence[float], capacities: Sequence[float]) -> None:
-    if not len(costs) or min(costs) < 0:
-        raise ConfigError("costs", tuple(costs), "give one cost that is not negative for each layer")
-    if not len(capacities) or min(capacities) < 0 or max(capacities) <= 0:
-        raise ConfigError("capacities", tuple(capacities), "at least one stage needs a capacity, and none a negative")

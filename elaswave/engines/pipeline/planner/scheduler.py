@@ -4,9 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import IntEnum
-from functools import lru_cache
-from itertools import accumulate, chain, pairwise, product, repeat
+from itertools import chain, product, repeat
 
 from elaswave.base.formatting import number_ranges
 from elaswave.base.plugins import Registry
@@ -14,39 +12,25 @@ from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
 from elaswave.engines.pipeline.planner import microbatch_resharding
-from elaswave.engines.pipeline.planner.microbatch_resharding import Groups, assign, pass_costs, route
-from elaswave.engines.pipeline.planner.plan import (
+from elaswave.engines.pipeline.planner.microbatch_resharding import Groups, assign, pass_costs
+from elaswave.engines.pipeline.planner.pipeline_resharding import (
     NO_MEMORY_LIMIT,
-    PASSES,
+    CutKind,
     MemoryLimit,
-    Plan,
-    Task,
-    buckets,
-    by_team,
-    cut,
-    fluid_cuts,
+    cuts_of,
+    fastest_cut_kind,
+    layers_held_by_stages,
     memory_limit_of,
-    prefix_sums,
 )
-from elaswave.engines.pipeline.planner.timetable import end_of, step_time_function, timetable
+from elaswave.engines.pipeline.planner.plan import Plan, Task, buckets, by_team, prefix_sums
+from elaswave.engines.pipeline.planner.timetable import step_time_function, timetable
 from elaswave.errors import ConfigError
 
 LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
 WORTH_MOVING = 0.995  # workers move to another replica only if the step then takes less than this share of its duration
 EXCHANGES_MAX = 2  # how many single micro-batches move from the last team to the first one
-SHAPES_KEPT = 256
 TEAMS_SHOWN_MAX = 8  # in the reason of a plan
 VARIANTS_SHOWN_MAX = 3
-
-Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of layers
-
-
-class CutKind(IntEnum):
-    """The ways in which a team can cut its layers into stages."""
-
-    WHOLE = 0  # whole layers, in proportion to the members of each stage
-    EARLY = 1  # the same, but allowing for the time in which the pipeline fills and drains
-    FLUID = 2  # fractions of layers: cuts differ per micro-batch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,66 +41,6 @@ class Division:
     layers: tuple[Groups, ...]
     tasks: tuple[Task, ...]
     speeds: tuple[float, ...] = ()  # see `Plan.speeds`
-
-
-@lru_cache(maxsize=SHAPES_KEPT)
-def cuts_of(
-    capacities: tuple[float, ...],
-    count: int,
-    parallel: Parallelism,
-    costs: tuple[float, ...],
-    kind: CutKind,
-    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
-) -> Cuts:
-    """Return the cut, the bounds of the stages' layers, for each of a team's `count` micro-batches.
-
-    Stages get layers in proportion to their `capacities`. There is at least one cut, even if `count` is 0. Memory is
-    not checked for fractional cuts.
-    """
-    chunks = capacities * parallel.virtual_stages
-    count = max(count, 1)
-    if kind is CutKind.FLUID:
-        return fluid_cuts(costs, chunks, count)
-    # A stage waits for the layers before it while the pipeline fills, and without a split backward also while it
-    # drains.
-    delaying_passes = 1 if parallel.schedule is Schedule.SPLIT else 2
-    delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
-    limit = memory_limit.limit_bytes / parallel.virtual_stages
-    bounds = cut(
-        costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
-    )
-    return (bounds,) * count
-
-
-def _layers_by_stage(cuts: Cuts, num_stages: int) -> Groups:
-    """Return the layers that each stage must hold: all that it computes in any of these cuts."""
-    layers_by_stage: list[set[int]] = [set() for _ in range(num_stages)]
-    for bounds in set(cuts):
-        for chunk, (start, stop) in enumerate(pairwise(bounds)):
-            layers_by_stage[chunk % num_stages].update(range(start, stop))
-    return tuple(tuple(sorted(layers)) for layers in layers_by_stage)
-
-
-@lru_cache(maxsize=SHAPES_KEPT)
-def _best_cut(
-    sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], memory_limit: MemoryLimit
-) -> tuple[float, CutKind]:
-    """Return when a team finishes `count` micro-batches with its fastest kind of cut, and that kind.
-
-    `sizes` has the number of members at each stage. The time is infinite if no cut fits.
-    """
-    candidates = [(math.inf, CutKind.WHOLE)]
-    stages = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
-    for kind in CutKind if count else ():
-        try:
-            cuts = cuts_of(sizes, count, parallel, costs, kind, memory_limit)
-        except ConfigError:
-            continue
-        layers = _layers_by_stage(cuts, len(sizes))
-        if all(layers) and memory_limit.holds(layers):  # a share below one layer may leave a stage without any
-            tasks = route(cuts, stages, costs)
-            candidates.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
-    return min(candidates) if count else (0.0, CutKind.WHOLE)
 
 
 def divide(
@@ -132,7 +56,9 @@ def divide(
         return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
 
     def best_cut(team: Groups, count: int) -> tuple[float, CutKind]:
-        return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
+        return fastest_cut_kind(
+            tuple(len(members) for members in team if members), count, parallel, costs, memory_limit
+        )
 
     is_too_large = num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX
     # Each grouping into teams wins only if its time is below the best one so far times its factor.
@@ -203,7 +129,7 @@ def _make_division(
     for team, ids, kind in zip(teams, microbatch_resharding.deal_ids(shares), kinds, strict=True):
         capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
         cuts = cuts_of(capacities, len(ids), parallel, costs, kind, memory_limit)
-        layers.append(_layers_by_stage(cuts, len(team)))
+        layers.append(layers_held_by_stages(cuts, len(team)))
         paths = [microbatch_resharding.path_through(bounds, len(team)) for bounds in cuts]
         tasks += assign(zip(ids, paths, repeat(all_layers)), team, costs, speeds)
     tasks.sort(key=lambda task: task.micro_batch)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
-from elaswave.engines.pipeline.planner.plan import fluid_cuts as planned_cuts
+from elaswave.engines.pipeline.planner.pipeline_resharding import fluid_cuts as planned_cuts
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.workload import (

@@ -2,10 +2,10 @@
 
 import pytest
 
-from elaswave.engines.pipeline.planner import scheduler
+from elaswave.engines.pipeline.planner import pipeline_resharding
 
 
 @pytest.fixture(autouse=True)
 def _nothing_is_remembered() -> None:
-    scheduler.cuts_of.cache_clear()
-    scheduler._best_cut.cache_clear()
+    pipeline_resharding.cuts_of.cache_clear()
+    pipeline_resharding.fastest_cut_kind.cache_clear()

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.lazy import Lazy
 
-from elaswave.engines.pipeline.planner.plan import cut, fluid_cuts
+from elaswave.engines.pipeline.planner.pipeline_resharding import cut, fluid_cuts
 from elaswave.errors import ConfigError
 
 optimize = Lazy("scipy.optimize")

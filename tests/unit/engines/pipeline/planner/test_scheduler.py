@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import config_of, jobs, model_of, plan_of, view_of
 
-from elaswave.engines.pipeline.planner.plan import BYTES_PER_PARAMETER, Task, cut, memory_limit_of
+from elaswave.engines.pipeline.planner.pipeline_resharding import BYTES_PER_PARAMETER, cut, memory_limit_of
+from elaswave.engines.pipeline.planner.plan import Task
 from elaswave.engines.pipeline.planner.scheduler import describe_changes, make_plan, step_time
 from elaswave.errors import ConfigError
 

@@ -9,7 +9,7 @@ from support.planning import config_of, model_of, plan_of, view_of
 from elaswave.config import Schedule
 from elaswave.engines.pipeline.planner import scheduler
 from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, retask, route
-from elaswave.engines.pipeline.planner.plan import memory_limit_of
+from elaswave.engines.pipeline.planner.pipeline_resharding import memory_limit_of
 from elaswave.engines.pipeline.planner.scheduler import make_plan, step_time
 from elaswave.engines.pipeline.planner.timetable import (
     PipelineSimulation,

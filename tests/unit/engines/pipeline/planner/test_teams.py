@@ -15,7 +15,7 @@ from elaswave.engines.pipeline.planner.microbatch_resharding import (
     retask,
     route,
 )
-from elaswave.engines.pipeline.planner.plan import (
+from elaswave.engines.pipeline.planner.pipeline_resharding import (
     BYTES_PER_PARAMETER,
     NO_MEMORY_LIMIT,
     cut,
