@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.engines.pipeline.data.dataset import Dataset
     from elaswave.engines.pipeline.data.torch_dataset import Collate
     from elaswave.engines.pipeline.engine import LayersEngine
-    from elaswave.engines.pipeline.execution.counting import LossSum
+    from elaswave.engines.pipeline.execution.loss import LossSum
     from elaswave.engines.pipeline.handles import Attempt, ModelHandle, OptimizerHandle
     from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
 

@@ -116,6 +116,7 @@ MOVED: Mapping[str, str] = {
     "elaswave.dvfs": "elaswave.engines.pipeline.dvfs",
     "elaswave.engines.layers": "elaswave.engines.pipeline",
     "elaswave.engines.layers.pipeline": "elaswave.engines.pipeline.execution",
+    "elaswave.engines.layers.pipeline.mirror": "elaswave.engines.pipeline.execution.script_parameters",
     "elaswave.events": "elaswave.run.events",
     "elaswave.lab.bench.learning": "elaswave.lab.bench",
     "elaswave.lab.bench.learning.restyling_job": "elaswave.lab.bench.styles",

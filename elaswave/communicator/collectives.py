@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from elaswave.communicator.agreements import checked
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.communicator.link import Transfer, address_of
+from elaswave.communicator.small_collectives import checked
 from elaswave.communicator.spans import add, byte_spans, equal_spans, gather, pieces, scatter, size_of
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from elaswave.base.device import CPU
-from elaswave.communicator import agreements, collectives, tree
+from elaswave.communicator import collectives, small_collectives, tree
 from elaswave.communicator.inbox import Key, PendingMessage
 from elaswave.communicator.spans import Messages, Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
 
@@ -133,9 +133,9 @@ class Group:
         if self.size == 1:
             result[:] = source
         elif self._avoids_full_mesh(len(result)) and not (dtype.is_floating_point or dtype.is_complex):
-            agreements.all_reduce_integers(self, source, result, dtype)
+            small_collectives.all_reduce_integers(self, source, result, dtype)
         elif len(result) <= SMALL_BYTES_MAX or self._avoids_full_mesh(len(result) * self.size):
-            agreements.all_reduce_in_order(self, source, result, dtype)
+            small_collectives.all_reduce_in_order(self, source, result, dtype)
         elif self._reads_in_place(len(result)):
             collectives.all_reduce_in_place(self, source, result, dtype)
         else:
@@ -219,7 +219,7 @@ class Group:
         """Return whether all members can read each other's memory; they agree on it once in an epoch."""
         if self._can_read_in_place is None:
             are_on_one_host = all(map(self.mesh.is_on_this_host, self.peers))  # the same on all members
-            self._can_read_in_place = are_on_one_host and agreements.agree(self, self._can_read_all())
+            self._can_read_in_place = are_on_one_host and small_collectives.agree(self, self._can_read_all())
             self._has_full_mesh |= are_on_one_host
         return self._can_read_in_place
 
@@ -236,7 +236,7 @@ class Group:
         if self.size == 1:
             scatter(source, cuts[0], result)
         elif len(result) <= SMALL_BYTES_MAX or self._avoids_full_mesh(len(result)):
-            agreements.all_gather(self, source, result, cuts)
+            small_collectives.all_gather(self, source, result, cuts)
         elif self._reads_in_place(len(result)):
             with collectives.opened_for_reading(self, x.data_ptr()) as addresses:
                 scatter(source, cuts[self.rank], result)
@@ -246,16 +246,16 @@ class Group:
         else:
             collectives.all_gather(self, source, result, cuts)
 
-    def reduce_bytes(self, value: bytes, merge: agreements.Merge) -> bytes:
+    def reduce_bytes(self, value: bytes, merge: small_collectives.Merge) -> bytes:
         """Merge the members' values, whose lengths may differ, and return the result on all members. Collective.
 
         `merge` gets the values of consecutive members or subtrees, and whether these are the whole group.
         """
-        return agreements.reduce_bytes(self, value, merge)
+        return small_collectives.reduce_bytes(self, value, merge)
 
     def exchange_notes(self, note: bytes, receivers: Sequence[int], senders: Sequence[int]) -> list[bytes]:
         """Send bytes to some members, and return those of others; all members call this."""
-        return agreements.exchange_notes(self, self.next_tag(), note, receivers=receivers, senders=senders)
+        return small_collectives.exchange_notes(self, self.next_tag(), note, receivers=receivers, senders=senders)
 
     def pass_along(self, note: bytes) -> bytes:
         """Send a few bytes to the next member in a ring; returns those of the previous one."""
@@ -282,4 +282,4 @@ class Group:
         collectives.broadcast(self, flat(x), src)
 
     def barrier(self) -> None:
-        agreements.agree(self, True)
+        small_collectives.agree(self, True)

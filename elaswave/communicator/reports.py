@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from elaswave.communicator.agreements import DIRECT_MEMBERS_MAX
 from elaswave.communicator.group import Group
+from elaswave.communicator.small_collectives import DIRECT_MEMBERS_MAX
 from elaswave.errors import ProtocolError
 
 NUMPY_NUMBERS_MIN = 256  # for fewer, its calls take longer than Python's loops: a batch has emptied the caches

@@ -26,10 +26,10 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import record_event
 from elaswave.base.internals import GLOO_INTERNALS
 from elaswave.base.ranges import count
+from elaswave.communicator.checksums import RouteProof
 from elaswave.communicator.group import Group
 from elaswave.communicator.guard import Guard
 from elaswave.communicator.process_group import completed_work
-from elaswave.communicator.route_proof import RouteProof
 from elaswave.communicator.spans import Messages, Spans, blocks, collect, equal_spans, spread
 from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded

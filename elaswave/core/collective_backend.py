@@ -30,12 +30,12 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.device import serial
 from elaswave.communicator import reports
+from elaswave.communicator.checksums import Balance, RouteProof, wrong_routes
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.dynamic import Mesh
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import LEFT_BEHIND_S
 from elaswave.communicator.nccl_faults import NcclFaults
-from elaswave.communicator.route_proof import Balance, RouteProof, wrong_routes
 from elaswave.communicator.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost

@@ -10,7 +10,7 @@ EXCHANGES = 7  # at least, in a step with an evaluation
 SCRIPT = f"""
 import hashlib, os, signal, sys, torch
 import elaswave as ew
-from elaswave.communicator import agreements
+from elaswave.communicator import small_collectives as agreements
 from support.replaced import await_members
 
 combine, counts = agreements.reduce_bytes, {{}}

@@ -10,8 +10,8 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.base.clock import Deadline
-from elaswave.communicator.agreements import HEAD_BYTES
 from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.small_collectives import HEAD_BYTES
 from elaswave.errors import PeerLost
 
 DTYPES = (torch.int64, torch.float32, torch.float64, torch.bfloat16, torch.int32, torch.uint8)

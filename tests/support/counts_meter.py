@@ -14,7 +14,7 @@ from importlib import _bootstrap
 from pathlib import Path
 from types import CodeType, FrameType
 
-from elaswave.communicator import agreements, collectives
+from elaswave.communicator import collectives, small_collectives
 from elaswave.communicator.dynamic import Mesh
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import Inbox, Outbox, Receive
@@ -22,7 +22,7 @@ from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.engines.deepspeed.training import Training
 from elaswave.engines.pipeline.execution.executor import Executor
-from elaswave.engines.pipeline.execution.meter import Meter as LayerTimes
+from elaswave.engines.pipeline.execution.layer_timer import Meter as LayerTimes
 from elaswave.engines.pipeline.migration import Migration
 from elaswave.engines.pipeline.rechecks import LayersRechecks
 from elaswave.faults.orders import Orders
@@ -41,7 +41,7 @@ def _codes(*functions) -> frozenset[CodeType]:
     return frozenset(function.__code__ for function in functions)
 
 
-NOTES = _codes(agreements.exchange_notes, agreements._receive_notes)
+NOTES = _codes(small_collectives.exchange_notes, small_collectives._receive_notes)
 """A long note continues as a message, and its length may depend on the digits of a measured time."""
 
 UNCOUNTED = NOTES | _codes(
@@ -83,7 +83,7 @@ class Meter:
         self._recovery: FrameType | None = None
         self._counters = {
             Group.next_tag.__code__: self._count_round,
-            agreements.exchange_notes.__code__: self._count_notes,
+            small_collectives.exchange_notes.__code__: self._count_notes,
             Mesh.send_note.__code__: self._count_single_note,
             Outbox.start.__code__: self._count_message,
             collectives.wait.__code__: self._count_wait,

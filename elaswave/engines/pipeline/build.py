@@ -35,8 +35,8 @@ from elaswave.config import Config, Optimizer, Precision, Rates, Training
 from elaswave.engines.pipeline.data.dataset import Dataset, task_span_of
 from elaswave.engines.pipeline.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.pipeline.data.torch_dataset import SeededLoading, SeedSample
-from elaswave.engines.pipeline.execution.counting import LossSum, count_elements
 from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.loss import LossSum, count_elements
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.errors import ConfigError

@@ -24,8 +24,8 @@ from elaswave.engines.pipeline.execution.executor import Executor, MarkPart, Ope
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.join_memory import await_room
-from elaswave.engines.pipeline.measurements import Pacing
 from elaswave.engines.pipeline.migration import Migration, make_thread
+from elaswave.engines.pipeline.online_planner import Pacing
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.engines.pipeline.planner.timetable import Transfer, plan_timetable, transfer_order

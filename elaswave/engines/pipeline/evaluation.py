@@ -24,7 +24,7 @@ from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.dataset import Dataset
 from elaswave.engines.pipeline.data.microbatch import SampleIds
 from elaswave.engines.pipeline.engine import LayersEngine
-from elaswave.engines.pipeline.execution.counting import IGNORED
+from elaswave.engines.pipeline.execution.loss import IGNORED
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,
     allocate_for_header,

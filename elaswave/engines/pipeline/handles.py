@@ -33,8 +33,8 @@ from elaswave.engines.pipeline.data.torch_dataset import Collate, as_indexed_dat
 from elaswave.engines.pipeline.engine import LayersEngine
 from elaswave.engines.pipeline.evaluation import Evaluation
 from elaswave.engines.pipeline.exchange import choose_transport
-from elaswave.engines.pipeline.execution.counting import LossSum
-from elaswave.engines.pipeline.execution.mirror import ELSEWHERE, TOO_LATE, Replica
+from elaswave.engines.pipeline.execution.loss import LossSum
+from elaswave.engines.pipeline.execution.script_parameters import ELSEWHERE, TOO_LATE, Replica
 from elaswave.engines.pipeline.pretrained import LoadedLM, is_of_transformers, token_collator
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.numerics.digests import Digests

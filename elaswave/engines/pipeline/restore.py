@@ -24,13 +24,11 @@ from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer
 from elaswave.core.collective_backend import gather_json, signed, unsigned
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.pipeline.execution.counting import was_miscounted
 from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.loss import was_miscounted
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.migration import Migration, send_sums_to_owners
-from elaswave.engines.pipeline.remaining_work import Salvage, salvage
-from elaswave.engines.pipeline.sharded_state import LocalShards, ShardDigests, digest_part
-from elaswave.engines.pipeline.survey import (
+from elaswave.engines.pipeline.recovery_reports import (
     Survey,
     align_buffers,
     align_weights,
@@ -41,6 +39,8 @@ from elaswave.engines.pipeline.survey import (
     gather_survey,
     load_buffers,
 )
+from elaswave.engines.pipeline.remaining_work import Salvage, salvage
+from elaswave.engines.pipeline.sharded_state import LocalShards, ShardDigests, digest_part
 from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
 from elaswave.run.event_fields import Error
 from elaswave.state.checkpoint import folders

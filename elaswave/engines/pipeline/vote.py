@@ -19,8 +19,8 @@ import torch
 
 from elaswave.base.ranges import Range, intersect
 from elaswave.core.collective_backend import signed, unsigned
-from elaswave.engines.pipeline.execution.counting import TargetCount
 from elaswave.engines.pipeline.execution.experts import bias_change
+from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard

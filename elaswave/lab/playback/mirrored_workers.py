@@ -17,9 +17,9 @@ from elaswave.base import device, topology
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
 from elaswave.communicator import dynamic, guard, torch_group
-from elaswave.communicator.agreements import Merge
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.small_collectives import Merge
 from elaswave.communicator.spans import Spans, equal_spans
 from elaswave.core import collective_backend, joining
 from elaswave.engines.sharded import memory_check

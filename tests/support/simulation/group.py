@@ -11,7 +11,7 @@ from support.simulation.requests import Wait
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
 
-    from elaswave.communicator.agreements import Merge
+    from elaswave.communicator.small_collectives import Merge
 
 
 class Arrival:

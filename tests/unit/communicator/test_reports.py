@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.communicator import reports, tree
-from elaswave.communicator.agreements import NOTE_BYTES_MAX, split_head
+from elaswave.communicator.small_collectives import NOTE_BYTES_MAX, split_head
 from elaswave.errors import ProtocolError
 
 

@@ -15,8 +15,8 @@ from elaswave.base.device_copies import begin_to_fetch, record_event
 from elaswave.base.ranges import Ranges, ranges_of, within
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
-from elaswave.engines.pipeline.execution.counting import TargetCount, describe_micro_batch
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
+from elaswave.engines.pipeline.execution.loss import TargetCount, describe_micro_batch
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,
     SENT_AT,

@@ -13,7 +13,7 @@ import torch
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.ranges import Range, ranges_of
-from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets, BucketSpan
 from elaswave.errors import NumericsError
 from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.execution.counting import LossSum
 from elaswave.engines.pipeline.execution.embeddings import limits_of
 from elaswave.engines.pipeline.execution.experts import biases_of
+from elaswave.engines.pipeline.execution.loss import LossSum
 from elaswave.engines.pipeline.execution.module_copies import (
     ListedLayer,
     ListedModules,

@@ -16,14 +16,13 @@ from elaswave.base.device import CPU, generators
 from elaswave.base.device_copies import HostCopies, copy_to_device, pinned
 from elaswave.base.ranges import Range, within
 from elaswave.engines.pipeline.execution import modules
-from elaswave.engines.pipeline.execution.counting import Loss
 from elaswave.engines.pipeline.execution.embeddings import protect_layer
 from elaswave.engines.pipeline.execution.experts import Loads, counting_loads
 from elaswave.engines.pipeline.execution.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
+from elaswave.engines.pipeline.execution.layer_timer import DeviceMeter, Meter
 from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.loss import Loss
 from elaswave.engines.pipeline.execution.messages import Shapes
-from elaswave.engines.pipeline.execution.meter import DeviceMeter, Meter
-from elaswave.engines.pipeline.execution.mirror import Mirror
 from elaswave.engines.pipeline.execution.module_copies import ChangeWatch, refusing_changes
 from elaswave.engines.pipeline.execution.modules import (
     DeferredProducts,
@@ -34,6 +33,7 @@ from elaswave.engines.pipeline.execution.modules import (
     cast,
 )
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets
+from elaswave.engines.pipeline.execution.script_parameters import Mirror
 from elaswave.engines.pipeline.execution.tied_weights import TiedGradients
 from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights, move_to_device
 from elaswave.state.numerics.flat_sums import Accumulator

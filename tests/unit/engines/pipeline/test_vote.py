@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.core.collective_backend import signed
-from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.vote import (
     Ballot,
     Vote,

@@ -19,7 +19,7 @@ from elaswave.core.member import Member
 from elaswave.core.profile import Profile
 from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
 from elaswave.engines.pipeline.dvfs.governor import Governor
-from elaswave.engines.pipeline.execution.meter import LAYER_WORDS
+from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.plan_changes import PlanNews
 from elaswave.engines.pipeline.planner.pipeline_resharding import layers_gib_of

@@ -4,7 +4,7 @@ import pytest
 import torch
 from support.set_clock import SetClock
 
-from elaswave.engines.pipeline.execution.meter import LAYER_WORDS, Meter
+from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS, Meter
 from elaswave.engines.pipeline.planner.plan import FORWARD, INPUT, WEIGHTS
 
 

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from elaswave.communicator.route_proof import RouteProof, wrong_routes
+from elaswave.communicator.checksums import RouteProof, wrong_routes
 
 MEMBERS = "abc"
 LENGTH = 10_000

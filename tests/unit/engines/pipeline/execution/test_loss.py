@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from elaswave.engines.pipeline.execution.counting import Loss, TargetCount, is_mean, sum_and_count_of, was_miscounted
+from elaswave.engines.pipeline.execution.loss import Loss, TargetCount, is_mean, sum_and_count_of, was_miscounted
 from elaswave.errors import ConfigError
 
 
