@@ -1,4 +1,4 @@
 """The built-in transport: links between workers, and groups whose members can change while they communicate.
 
-`mesh` holds the connections, `group` has the collectives, and `process_group` offers them to torch.
+`communicator` holds the connections, `group` has the collectives, and `process_group` offers them to torch.
 """

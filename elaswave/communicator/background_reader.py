@@ -23,7 +23,7 @@ PAUSE_MAX_S = 1e-3
 
 
 class BackgroundReader:
-    """Reads the memory of a group's members, until the groups of its mesh are edited.
+    """Reads the memory of a group's members, until the groups of its communicator are edited.
 
     `board` is this worker's: the count of its rounds, then the number that it has passed in the last even round, and in
     the last odd one. `boards` has the address of each member's board.
@@ -33,15 +33,15 @@ class BackgroundReader:
         self.rank = group.rank
         self.size = group.size
         self._group = group
-        self._mesh_edit_count = group.mesh.edit_count
+        self._communicator_edit_count = group.communicator.edit_count
         self._board = board.numpy()
-        links = {rank: group.mesh.links.get(group.members[rank]) for rank in group.peer_ranks}
+        links = {rank: group.communicator.links.get(group.members[rank]) for rank in group.peer_ranks}
         self._peers = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
         self._never_set = threading.Event()  # only used to sleep
 
     def serves(self, group: "Group") -> bool:
-        """Return whether this reader belongs to the group, and the mesh has not been edited since."""
-        return group is self._group and group.mesh.edit_count == self._mesh_edit_count
+        """Return whether this reader belongs to the group, and the communicator has not been edited since."""
+        return group is self._group and group.communicator.edit_count == self._communicator_edit_count
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:

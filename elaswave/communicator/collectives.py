@@ -36,7 +36,7 @@ def wait(group: "Group", handles: Iterable[PendingMessage]) -> None:
             pending.pop()
         return not pending
 
-    group.mesh.wait(
+    group.communicator.wait(
         done,
         what=lambda: f"{len(pending)} messages in group {group.name}",
         needs=lambda: [handle.peer for handle in pending if not handle.done],
@@ -51,15 +51,15 @@ def _other_ranks(group: "Group") -> list[int]:
 def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
     """Send `data` from member `src` to all others. In a large group it follows the tree, whose links exist."""
     tag = group.next_tag()
-    mesh = group.mesh
+    communicator = group.communicator
     if group.is_large:
         sender = None if group.rank == src else group.position.towards(src)
         receivers = [rank for rank in group.position.neighbours if rank != sender]
     else:
         sender, receivers = (None, _other_ranks(group)) if group.rank == src else (src, [])
     if sender is not None:
-        wait(group, [mesh.inbox.post(group.key(sender, tag), data)])
-    wait(group, [mesh.outbox.start(group.key(rank, tag), data) for rank in receivers])
+        wait(group, [communicator.inbox.post(group.key(sender, tag), data)])
+    wait(group, [communicator.outbox.start(group.key(rank, tag), data) for rank in receivers])
 
 
 def reduce_scatter(
@@ -87,18 +87,18 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
     `cuts` has, by rank, the byte ranges of `out` that a member's part fills. They are received in place.
     """
     tag = group.next_tag()
-    mesh = group.mesh
+    communicator = group.communicator
     receiving = []
     for rank in _other_ranks(group):
         for run in pieces(cuts[rank], PIECE_BYTES):
             for start, stop in run.tolist():
-                receiving.append(mesh.inbox.post(group.key(rank, tag), out[start:stop]))
+                receiving.append(communicator.inbox.post(group.key(rank, tag), out[start:stop]))
     sending = []
     offset = 0
     for run in pieces(cuts[group.rank], PIECE_BYTES):
         for start, stop in run.tolist():
             part = source[offset : offset + stop - start]
-            sending += [mesh.outbox.start(group.key(rank, tag), part) for rank in _other_ranks(group)]
+            sending += [communicator.outbox.start(group.key(rank, tag), part) for rank in _other_ranks(group)]
             out[start:stop] = part
             offset += stop - start
     wait(group, [*receiving, *sending])
@@ -110,15 +110,15 @@ def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts
     That sends as many bytes as `all_gather`, over two links.
     """
     tag = group.next_tag()
-    mesh = group.mesh
+    communicator = group.communicator
     previous = group.key((group.rank - 1) % group.size, tag)
     following = group.key((group.rank + 1) % group.size, tag)
     scatter(source, cuts[group.rank], out)
     # `parts[hops]` belongs to the member so many places back; each is passed on once it has arrived.
     parts = [[out[start:stop] for start, stop in cuts[group.rank - hops].tolist()] for hops in range(group.size)]
-    receiving = [[mesh.inbox.post(previous, span) for span in part] for part in parts[1:]]
+    receiving = [[communicator.inbox.post(previous, span) for span in part] for part in parts[1:]]
     for part, next_part in zip(parts[:-1], receiving, strict=True):
-        wait(group, [*(mesh.outbox.start(following, span) for span in part), *next_part])
+        wait(group, [*(communicator.outbox.start(following, span) for span in part), *next_part])
 
 
 def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
@@ -133,9 +133,9 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
     cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
     runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
     tag = group.next_tag()
-    mesh = group.mesh
+    communicator = group.communicator
     receiving = [
-        mesh.inbox.post(group.key(rank, tag), out[start:stop])
+        communicator.inbox.post(group.key(rank, tag), out[start:stop])
         for rank in _other_ranks(group)
         for run in runs[rank]
         for start, stop in run.tolist()
@@ -146,7 +146,7 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
         start, stop = run.tolist()[0]
         summed = out[start:stop]
         add(exchange.take(number), summed, dtype)
-        sending.extend(mesh.outbox.start(group.key(rank, tag), summed) for rank in _other_ranks(group))
+        sending.extend(communicator.outbox.start(group.key(rank, tag), summed) for rank in _other_ranks(group))
     exchange.finish()
     wait(group, [*receiving, *sending])
 
@@ -182,7 +182,7 @@ class PieceExchange:
         self._buffer_bytes = max((size_of(run) for run in self._local_runs), default=0)
         self._posted: deque[tuple[list[PendingMessage], list[np.ndarray]]] = deque()
         self._sending: deque[PendingMessage] = deque()
-        self._scratch = group.mesh.scratch(self._buffer_bytes * len(self._other_ranks) * BUFFERS_PER_MEMBER)
+        self._scratch = group.communicator.scratch(self._buffer_bytes * len(self._other_ranks) * BUFFERS_PER_MEMBER)
         for number in range(min(BUFFERS_PER_MEMBER, len(self._local_runs))):
             self._post(number)
         for number in range(PIECES_AHEAD):
@@ -218,7 +218,7 @@ class PieceExchange:
         parts = [self._scratch[first + at * self._buffer_bytes :][:size] for at in range(len(self._other_ranks))]
         ranks = zip(group.peer_ranks, parts, strict=True)
         handles: list[PendingMessage] = [
-            group.mesh.inbox.post(group.key(rank, self._tag), part) for rank, part in ranks
+            group.communicator.inbox.post(group.key(rank, self._tag), part) for rank, part in ranks
         ]
         self._posted.append((handles, parts))
 
@@ -230,7 +230,7 @@ class PieceExchange:
         for rank in self._other_ranks:
             if number < len(self._runs[rank]):
                 piece = piece_of(self._source, self._runs[rank][number])
-                self._sending.append(group.mesh.outbox.start(group.key(rank, self._tag), piece))
+                self._sending.append(group.communicator.outbox.start(group.key(rank, self._tag), piece))
 
 
 def piece_of(source: np.ndarray, run: np.ndarray) -> np.ndarray:
@@ -286,7 +286,7 @@ def reduce_in_place(
         addresses: where the peers have theirs, from `opened_for_reading`.
         local_spans: the part to sum, as (spans, 2) byte offsets.
     """
-    blocks = group.mesh.scratch(BLOCK_BYTES * group.size).reshape(-1, BLOCK_BYTES)
+    blocks = group.communicator.scratch(BLOCK_BYTES * group.size).reshape(-1, BLOCK_BYTES)
     offset = 0
     for first, last in local_spans.tolist():
         for start in range(first, last, BLOCK_BYTES):
@@ -361,10 +361,10 @@ class ExposedTensors:
 def copy_from_member(group: "Group", rank: int, transfers: Sequence[Transfer]) -> None:
     """Copy pieces of a member's memory; raises PeerLost when that can't be read any more."""
     peer = group.members[rank]
-    link = group.mesh.links.get(peer)
+    link = group.communicator.links.get(peer)
     if link is None or link.memory is None or not link.memory.copy(transfers):  # wait for the view without it
         what = f"a view without worker {peer}, which has ended"
-        group.mesh.wait(lambda: False, what=lambda: what, needs=lambda: (peer,))
+        group.communicator.wait(lambda: False, what=lambda: what, needs=lambda: (peer,))
 
 
 def table_of(tensors: Sequence[torch.Tensor | None]) -> Table:

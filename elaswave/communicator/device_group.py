@@ -12,7 +12,7 @@ import torch
 
 from elaswave.base.device_copies import HostCopies, pinned, record_event
 from elaswave.base.ranges import count
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Messages, Spans, blocks, collect, equal_spans, spread
 from elaswave.communicator.torch_group import NoMemoryAccess, TorchGroup
@@ -32,9 +32,9 @@ def block_elements(num_members: int) -> int:
 class BounceBuffers:
     """Pinned buffers that are used in turn; one is free again when the device has finished its copy."""
 
-    def __init__(self, device: torch.device, mesh: Mesh) -> None:
+    def __init__(self, device: torch.device, communicator: Communicator) -> None:
         self._device = device
-        self._mesh = mesh
+        self._communicator = communicator
         self._turn = 0
         self._buffers = [torch.empty(0, dtype=torch.uint8) for _ in range(BUFFERS_PER_DIRECTION)]
         self._copied: list[torch.Event | None] = [None] * BUFFERS_PER_DIRECTION
@@ -44,7 +44,7 @@ class BounceBuffers:
         turn = (self._turn + 1) % BUFFERS_PER_DIRECTION
         self._turn = turn
         if (copied := self._copied[turn]) is not None:
-            self._mesh.await_device(copied)
+            self._communicator.await_device(copied)
             self._copied[turn] = None
         num_bytes = size * dtype.itemsize
         if len(self._buffers[turn]) < num_bytes:
@@ -73,12 +73,12 @@ class BounceBuffers:
 class HostStaging:
     """The stream and the pinned memory through which a device's tensors reach the links, and come back."""
 
-    def __init__(self, device: torch.device, mesh: Mesh) -> None:
+    def __init__(self, device: torch.device, communicator: Communicator) -> None:
         self.device = device
-        self.mesh = mesh
+        self.communicator = communicator
         self.copies = HostCopies(device)
-        self.outgoing = BounceBuffers(device, mesh)
-        self.incoming = BounceBuffers(device, mesh)
+        self.outgoing = BounceBuffers(device, communicator)
+        self.incoming = BounceBuffers(device, communicator)
 
 
 class DeviceGroup(NoMemoryAccess):
@@ -110,7 +110,7 @@ class DeviceGroup(NoMemoryAccess):
 
         def reduce_next(out: torch.Tensor) -> None:
             arrived, on_host, spans = in_flight.popleft()
-            staging.mesh.await_device(arrived)
+            staging.communicator.await_device(arrived)
             total = out if out.is_cpu else staging.incoming.take(len(out), out.dtype)
             self._group.reduce_scatter(on_host, total, spans)
             copy_next()
@@ -161,7 +161,7 @@ class DeviceGroup(NoMemoryAccess):
                 copy_next()
             while in_flight:
                 arrived, on_host, part = in_flight.popleft()
-                staging.mesh.await_device(arrived)
+                staging.communicator.await_device(arrived)
                 packed_spans = _packed(part)
                 whole = staging.incoming.take(packed_spans[-1][0][1], out.dtype)  # up to the last span's end
                 self._group.all_gather(on_host, whole, packed_spans)
@@ -190,7 +190,7 @@ class DeviceGroup(NoMemoryAccess):
                 incoming = staging.incoming.take_like(targets)
                 copied = staging.copies.begin(zip(outgoing, sources, strict=True))
                 staging.outgoing.release_after(copied)
-                staging.mesh.await_device(copied)
+                staging.communicator.await_device(copied)
                 self._group.shift(_with_ranks(outgoing, sends), _with_ranks(incoming, receives))
                 for target, on_host in zip(targets, incoming, strict=True):
                     target.copy_(on_host, non_blocking=True)
@@ -214,7 +214,7 @@ class DeviceGroup(NoMemoryAccess):
     def _copy_spans(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
         """Concatenate spans of a device tensor into `out`, which is all that a reduction does with one member."""
         if out.is_cpu:
-            self._staging.mesh.await_device(record_event(self.device))
+            self._staging.communicator.await_device(record_event(self.device))
         collect(x, spans, out)
 
 

@@ -52,7 +52,7 @@ class WaitWatcher(Protocol):
         ...
 
 
-class Mesh:
+class Communicator:
     """One process's links and groups; to be used by its main thread only.
 
     Args:
@@ -111,7 +111,7 @@ class Mesh:
         self.open(worker_id)
 
     def open(self, worker_id: str) -> None:
-        """Listen for other workers. A fork of a process without links may `close` this mesh, and open it anew."""
+        """Listen for other workers. A fork of a process without links may call `close`, and then this again."""
         self.worker_id = worker_id
         self._attached.clear()
         self._failed_fd: int | None = None  # the attached descriptor whose `on_readable` has raised
@@ -324,9 +324,10 @@ class Mesh:
 
         `what` describes the wait for reports; `needs` returns the workers whose messages are missing.
 
-        Raises DeadlineExceeded after `timeout_s`. By default that is the mesh's timeout, which restarts whenever a peer
-        calls `announce_progress`. Raises PeerLost when a newer view interrupts, or must be about to arrive: for
-        `LEFT_BEHIND_S`, the link to a needed worker has been closed, or another member has been in a newer epoch.
+        Raises DeadlineExceeded after `timeout_s`. By default that is the communicator's timeout, which restarts
+        whenever a peer calls `announce_progress`. Raises PeerLost when a newer view interrupts, or must be about to
+        arrive: for `LEFT_BEHIND_S`, the link to a needed worker has been closed, or another member has been in a newer
+        epoch.
         """
         if done():
             return

@@ -19,7 +19,7 @@ from elaswave.communicator.inbox import Key, PendingMessage
 from elaswave.communicator.spans import Messages, Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
 
 if TYPE_CHECKING:
-    from elaswave.communicator.dynamic import Mesh
+    from elaswave.communicator.dynamic import Communicator
 
 TAG_MAX = (1 << 31) - 1
 COLLECTIVE_TAG_BIT = 1 << 31
@@ -39,13 +39,13 @@ class Group:
     """Collectives and messages among the members of a group, of which this worker is number `rank` of `size`.
 
     All tensors must be contiguous CPU tensors. Every call raises PeerLost as soon as a newer view arrives, and
-    DeadlineExceeded after the mesh's timeout.
+    DeadlineExceeded after the communicator's timeout.
     """
 
     device = CPU
 
-    def __init__(self, mesh: "Mesh", name: str, epoch: int, spec: GroupSpec) -> None:
-        self.mesh = mesh
+    def __init__(self, communicator: "Communicator", name: str, epoch: int, spec: GroupSpec) -> None:
+        self.communicator = communicator
         self.name = name
         self.id = zlib.crc32(name.encode())
         self.spec = GroupSpec(())
@@ -62,7 +62,7 @@ class Group:
         self.spec = spec
         self.members = spec.members
         members = spec.members
-        self.rank = members.index(self.mesh.worker_id)
+        self.rank = members.index(self.communicator.worker_id)
         self.size = len(members)
         self.peers = members[: self.rank] + members[self.rank + 1 :]
         self.position = tree.position_of(self.rank, self.size)
@@ -91,14 +91,14 @@ class Group:
 
         Messages of one tag arrive in order. `patient`, the same for all messages of a tag: let other tags pass.
         """
-        return self.mesh.outbox.start(self.key(dst, self._checked_user_tag(tag)), flat(tensor), patient=patient)
+        return self.communicator.outbox.start(self.key(dst, self._checked_user_tag(tag)), flat(tensor), patient=patient)
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         """Begin to receive from a member; shape and dtype must be those of the sent tensor."""
-        return self.mesh.inbox.post(self.key(src, self._checked_user_tag(tag)), flat(tensor))
+        return self.communicator.inbox.post(self.key(src, self._checked_user_tag(tag)), flat(tensor))
 
     def poll(self) -> None:
-        self.mesh.poll()
+        self.communicator.poll()
 
     def wait(self, handles: PendingMessage | Sequence[PendingMessage]) -> None:
         collectives.wait(self, [handles] if isinstance(handles, PendingMessage) else handles)
@@ -218,15 +218,17 @@ class Group:
     def _all_can_read(self) -> bool:
         """Return whether all members can read each other's memory; they agree on it once in an epoch."""
         if self._can_read_in_place is None:
-            are_on_one_host = all(map(self.mesh.is_on_this_host, self.peers))  # the same on all members
+            are_on_one_host = all(map(self.communicator.is_on_this_host, self.peers))  # the same on all members
             self._can_read_in_place = are_on_one_host and small_collectives.agree(self, self._can_read_all())
             self._has_full_mesh |= are_on_one_host
         return self._can_read_in_place
 
     def _can_read_all(self) -> bool:
         """Return whether this member can read the memory of all its peers, after waiting for their links."""
-        self.mesh.await_links(self.peers)
-        return all(link is not None and link.memory is not None for link in map(self.mesh.links.get, self.peers))
+        self.communicator.await_links(self.peers)
+        return all(
+            link is not None and link.memory is not None for link in map(self.communicator.links.get, self.peers)
+        )
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         """Collect every member's part, its concatenated `spans` of the flat `out`; see `reduce_scatter`."""

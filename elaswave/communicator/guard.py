@@ -24,7 +24,7 @@ import torch
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.device_copies import record_event
 from elaswave.communicator.backstop import Backstop
-from elaswave.communicator.dynamic import REPORT_S, Mesh
+from elaswave.communicator.dynamic import REPORT_S, Communicator
 
 POLL_S = 0.05  # longest time until a guard hears of a link that the main thread has closed
 
@@ -66,14 +66,14 @@ class Guard:
         last_finished: an event that completes with the newest operation; None before the first.
     """
 
-    def __init__(self, group: Guarded, mesh: Mesh, predecessor: str) -> None:
+    def __init__(self, group: Guarded, communicator: Communicator, predecessor: str) -> None:
         """Prepare to watch a group; `predecessor` is the id of the member that is named if an operation stalls."""
         self._group = group
-        self._mesh = mesh
-        self._epoch = mesh.epoch
+        self._communicator = communicator
+        self._epoch = communicator.epoch
         self._predecessor = predecessor
-        self._links = [*mesh.links.values()]  # also to members of other groups, as ours may wait for them
-        self.backstop = Backstop([link.fd for link in self._links], mesh.attached_fds)
+        self._links = [*communicator.links.values()]  # also to members of other groups, as ours may wait for them
+        self.backstop = Backstop([link.fd for link in self._links], communicator.attached_fds)
         self._pending = deque[WatchedOperation]()
         self._launch_count = 0
         self.last_finished: torch.Event | None = None
@@ -124,7 +124,7 @@ class Guard:
 
     def _has_lost_member(self) -> bool:
         """Return whether a connection to a worker has closed, or the node has seen a failure in this view."""
-        return any(link.is_closed for link in self._links) or self._mesh.is_interrupted_since(self._epoch)
+        return any(link.is_closed for link in self._links) or self._communicator.is_interrupted_since(self._epoch)
 
     def _check_progress(self) -> None:
         """Fail the group if its running operation has an error or has timed out; otherwise report a stall.
@@ -147,7 +147,7 @@ class Guard:
         elif unreachable := [link for link in self._links if link.is_host_unreachable]:  # a lost host closes nothing
             for link in unreachable:
                 link.shut_down()
-        elif (watcher := self._mesh.watcher) is not None:
+        elif (watcher := self._communicator.watcher) is not None:
             watcher.on_device_stalled(self._predecessor, what, stalled_s)
 
     def _running_operation(self) -> WatchedOperation | None:

@@ -175,7 +175,7 @@ DIAL_RETRIES_MAX = 2
 
 
 class LinkOwner(Protocol):
-    """The mesh, as far as a link calls it."""
+    """The communicator, as far as a link calls it."""
 
     def payload_target(self, link: "Link", frame: Frame) -> memoryview: ...
 
@@ -301,7 +301,7 @@ class Link:
         self._queue.clear()
 
     def flush(self) -> None:
-        """Send queued frames until the socket is full; while some remain, have the mesh watch for room in it."""
+        """Send queued frames until the socket is full; while some remain, have the owner watch for room in it."""
         try:
             while self._queue:
                 self._send_some()
@@ -337,7 +337,7 @@ class Link:
             self._payload_rest = memoryview(bytearray(self._payload_missing_bytes))
 
     def on_event(self, mask: int) -> None:
-        """Write and read as the epoll event `mask` allows, and tell the mesh if the connection has broken."""
+        """Write and read as the epoll event `mask` allows, and tell the communicator if the connection has broken."""
         if mask & select.EPOLLOUT:
             self.flush()
         if mask & ~select.EPOLLOUT and not self.is_closed:
@@ -349,7 +349,7 @@ class Link:
                 self._owner.on_link_broken(self, str(error))
 
     def _read(self) -> None:
-        """Read what has arrived, and pass complete frames to the mesh; reads are limited, so other links get a turn."""
+        """Read what has arrived, and pass complete frames to the owner; reads are limited, so other links get a turn."""
         while not self.is_up:
             if not self._read_introduction():
                 return
@@ -368,7 +368,7 @@ class Link:
                 return
 
     def _read_payload(self) -> bool:
-        """Read more of a half-received payload into its target, and pass the frame to the mesh once it is complete."""
+        """Read more of a half-received payload into its target, and pass the frame to the owner once it is complete."""
         assert self._payload_rest is not None
         got = self.sock.recv_into(self._payload_rest, self._payload_missing_bytes)
         if not got:
@@ -432,7 +432,7 @@ class Link:
         return True
 
     def _accept_hello(self, data: bytes) -> None:
-        """Take the peer's id and read probe from its first frame, and tell the mesh that the link is up."""
+        """Take the peer's id and read probe from its first frame, and tell the communicator that the link is up."""
         frame = parse(data, 0)
         self._unparsed = b""
         if frame.kind != FrameKind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:

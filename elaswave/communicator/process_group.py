@@ -1,4 +1,4 @@
-"""A torch.distributed process group over a Group of the mesh, so that DDP and user code run on it.
+"""A torch.distributed process group over a Group of the communicator, so that DDP and user code run on it.
 
 The same object stays valid when an edit replaces the group's members: every call looks up rank and size again. An
 operation that is interrupted by a newer view raises PeerLost. DDP's reducer can't recover from an exception in the
@@ -15,7 +15,7 @@ from torch.distributed import ReduceOp
 from torch.futures import Future
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import TAG_MAX, Group
 
 Tensors = Sequence[torch.Tensor]
@@ -23,20 +23,20 @@ EXTREMES = ((ReduceOp.MAX, torch.amax), (ReduceOp.MIN, torch.amin))
 
 
 class ElasticProcessGroup(dist.ProcessGroup):
-    """Collectives of the group `name` of a mesh, with torch's interface.
+    """Collectives of the group `name` of a communicator, with torch's interface.
 
     Supports sums, averages, maxima and minima of CPU tensors. Every call is complete when it returns.
     """
 
-    def __init__(self, mesh: Mesh, name: str) -> None:
-        group = mesh.group(name)
+    def __init__(self, communicator: Communicator, name: str) -> None:
+        group = communicator.group(name)
         super().__init__(group.rank, group.size)  # type: ignore[call-arg]  # the stubs lack this constructor
-        self._mesh = mesh
+        self._communicator = communicator
         self._name = name
 
     @property
     def group(self) -> Group:
-        return self._mesh.group(self._name)
+        return self._communicator.group(self._name)
 
     # torch calls these names; DDP's reducer, which is C++, the first three. The overloads in torch's stubs for the
     # collectives are never called on a subclass.
@@ -183,7 +183,7 @@ class AnyDeviceProcessGroup(ElasticProcessGroup):
     """
 
     def read(self, tensors: Tensors) -> list[torch.Tensor]:
-        return self._mesh.read(tensors)
+        return self._communicator.read(tensors)
 
 
 def _through_host(name: str) -> Callable[..., dist.Work]:

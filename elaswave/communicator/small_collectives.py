@@ -32,18 +32,18 @@ def exchange_notes(
 
     `tag` identifies this round of the collective, and is the same on all members.
     """
-    mesh = group.mesh
+    communicator = group.communicator
     peers = [group.members[rank] for rank in receivers]
-    mesh.await_links(peers)
+    communicator.await_links(peers)
     # The first frame has the note's length and its start; the rest of a long note follows as a plain message.
     head = len(note).to_bytes(SIZE_BYTES) + note[:HEAD_BYTES]
     frame = pack(FrameKind.NOTE, group=group.id, epoch=group.epoch, tag=tag, size=len(head)) + head
-    for link in filter(None, map(mesh.links.get, peers)):
+    for link in filter(None, map(communicator.links.get, peers)):
         link.send(frame)
     if len(note) <= HEAD_BYTES:
         return _receive_notes(group, tag, senders)
     tail = np.frombuffer(note, np.uint8)[HEAD_BYTES:]
-    sending = [mesh.outbox.start(group.key(rank, tag), tail) for rank in receivers]
+    sending = [communicator.outbox.start(group.key(rank, tag), tail) for rank in receivers]
     notes = _receive_notes(group, tag, senders)
     group.wait(sending)
     return notes
@@ -51,13 +51,15 @@ def exchange_notes(
 
 def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[bytes]:
     """Wait for the bytes that `senders` have sent in the round `tag` of a collective; return them in that order."""
-    inbox = group.mesh.inbox
+    inbox = group.communicator.inbox
     keys = [group.key(rank, tag) for rank in senders]
 
     def missing() -> list[str]:
         return [key[0] for key in keys if key not in inbox.notes]  # a key begins with the sender's id
 
-    group.mesh.wait(lambda: not missing(), what=lambda: f"group {group.name}, members {missing()}", needs=missing)
+    group.communicator.wait(
+        lambda: not missing(), what=lambda: f"group {group.name}, members {missing()}", needs=missing
+    )
     notes = list[bytes]()
     for key in keys:
         note, num_missing = split_head(bytes(inbox.notes.pop(key)))

@@ -194,16 +194,16 @@ class TorchGroup(NoMemoryAccess):
 
         `host` is the address at which gloo listens.
         """
-        self.mesh = group.mesh
+        self.communicator = group.communicator
         self.rank = group.rank
         self.size = group.size
         self._over_links = group
         self._is_all_to_all = is_all_to_all
         self._partners = [*partners]
-        self._mesh_edit_count = group.mesh.edit_count
+        self._communicator_edit_count = group.communicator.edit_count
         self.device = device if kind is Collectives.NCCL else CPU
         self._timeout_s = min(
-            OPERATION_TIMEOUT_S, group.mesh.timeout_s / 4
+            OPERATION_TIMEOUT_S, group.communicator.timeout_s / 4
         )  # others may wait for this member's timeout
         self._store = dist.HashStore()
         self._known_keys = set[str]()
@@ -222,7 +222,7 @@ class TorchGroup(NoMemoryAccess):
         self.ended = threading.Event()
         self._end_lock = threading.Lock()  # taken for good by whoever ends the group first
         self._launch_lock = threading.Lock()  # NCCL forbids an abort during another call
-        self._guard = Guard(self, group.mesh, predecessor=group.members[group.rank - 1])
+        self._guard = Guard(self, group.communicator, predecessor=group.members[group.rank - 1])
         self.thread = threading.Thread(
             target=self._form, args=(partial(create_backend, self._store, self.rank, self.size),), daemon=True
         )
@@ -244,7 +244,7 @@ class TorchGroup(NoMemoryAccess):
     @property
     def stall_timeout_s(self) -> float:
         """How long an operation may run, with its wait for other members, before the group fails."""
-        return self.mesh.timeout_s * (1.0 if self.proof is None else UNPROVED_TIMEOUT_SHARE)
+        return self.communicator.timeout_s * (1.0 if self.proof is None else UNPROVED_TIMEOUT_SHARE)
 
     def _form(self, create_backend: Callable[[], Any]) -> None:
         """Create, connect and test the process group, and set `state`; runs in a separate thread."""
@@ -291,7 +291,9 @@ class TorchGroup(NoMemoryAccess):
         if self._awaits_entries:
             self._awaits_entries = False  # only once, or every collective would wait as long as forming hangs
             with suppress(DeadlineExceeded):
-                self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, poll_s=POLL_S)
+                self.communicator.wait(
+                    lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, poll_s=POLL_S
+                )
         new_keys = [key for key in self._store.list_keys() if key not in self._known_keys]
         self._known_keys.update(new_keys)
         return {key: base64.b64encode(self._store.get(key)).decode() for key in new_keys}
@@ -412,7 +414,7 @@ class TorchGroup(NoMemoryAccess):
     def confirm(self) -> None:
         """Wait for the newest operation, however late others begin it; raises RuntimeError as `finish` does."""
         if (finished := self._guard.last_finished) is not None:
-            self.mesh.await_device(finished)
+            self.communicator.await_device(finished)
         _ = self._live_backend  # raises if the group was aborted
 
     def _run(self, launch: Launch, sampling: Sampling) -> None:
@@ -441,7 +443,7 @@ class TorchGroup(NoMemoryAccess):
         what = f"sums of {self.size} workers"
         if threading.current_thread() is threading.main_thread():
             # torch doesn't report which member is missing; the links detect a lost one
-            self.mesh.wait(done, self._timeout_s, lambda: what, poll_s=POLL_S)
+            self.communicator.wait(done, self._timeout_s, lambda: what, poll_s=POLL_S)
         else:
             self._poll_until(done, self._timeout_s, what)
 
@@ -449,7 +451,11 @@ class TorchGroup(NoMemoryAccess):
         """Wait in a thread beside the main one, which alone may use the links."""
         deadline = Deadline(timeout_s)
         while not done():
-            if self.ended.wait(POLL_S) or self._mesh_edit_count != self.mesh.edit_count or deadline.passed():
+            if (
+                self.ended.wait(POLL_S)
+                or self._communicator_edit_count != self.communicator.edit_count
+                or deadline.passed()
+            ):
                 raise DeadlineExceeded(what)
 
     def backend_error(self) -> str:
@@ -475,7 +481,7 @@ class TorchGroup(NoMemoryAccess):
         """
         self.failure = why
         self.end()
-        for link in [*self.mesh.links.values()]:
+        for link in [*self.communicator.links.values()]:
             link.shut_down()
 
     def end(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from elaswave.communicator.dynamic import NO_GROUP, Mesh
+from elaswave.communicator.dynamic import NO_GROUP, Communicator
 from elaswave.communicator.inbox import Key
 from elaswave.communicator.tree import Branches
 from elaswave.errors import ProtocolError
@@ -21,14 +21,14 @@ NOT_SENT = -1  # in place of a value's size
 class TreeGather:
     """One worker's part in an all-gather along the tree.
 
-    `tag` must be the same on all workers, and differ from that of any other gather in the mesh's epoch.
+    `tag` must be the same on all workers, and differ from that of any other gather in the communicator's epoch.
     """
 
-    def __init__(self, mesh: Mesh, tag: int, worker_ids: Sequence[str], value: bytes) -> None:
-        self._mesh = mesh
+    def __init__(self, communicator: Communicator, tag: int, worker_ids: Sequence[str], value: bytes) -> None:
+        self._communicator = communicator
         self._tag = tag
         self._worker_ids = worker_ids
-        self._values = {mesh.worker_id: np.frombuffer(value, np.uint8)}
+        self._values = {communicator.worker_id: np.frombuffer(value, np.uint8)}
         self._known_to = defaultdict[str, set[str]](set)  # by neighbour: whose values it has sent, or was sent
         self._receiving = dict[str, Iterator[bool]]()
 
@@ -65,11 +65,11 @@ class TreeGather:
         sizes = np.array([NOT_SENT if value is None else len(value) for value in values], np.int64)
         for message in (sizes.view(np.uint8), *values):
             if message is not None:
-                self._mesh.outbox.start(self._key(neighbour), message)
+                self._communicator.outbox.start(self._key(neighbour), message)
 
     def _receive(self, neighbour: str) -> Iterator[bool]:
         """Receive a neighbour's values without blocking; yield at each step whether further values have arrived."""
-        inbox = self._mesh.inbox
+        inbox = self._communicator.inbox
         key = self._key(neighbour)
         sizes = np.empty(len(self._worker_ids), np.int64)
         while True:
@@ -88,4 +88,4 @@ class TreeGather:
             yield True
 
     def _key(self, neighbour: str) -> Key:
-        return neighbour, NO_GROUP, self._mesh.epoch, self._tag
+        return neighbour, NO_GROUP, self._communicator.epoch, self._tag

@@ -32,7 +32,7 @@ from elaswave.base.device import serial
 from elaswave.communicator import reports
 from elaswave.communicator.checksums import Balance, RouteProof, wrong_routes
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import LEFT_BEHIND_S
 from elaswave.communicator.nccl_faults import NcclFaults
@@ -116,9 +116,11 @@ class CollectiveBackend:
         partners_in: returns the ranks of a group with which this member will exchange messages; set by the engine.
     """
 
-    def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder, run_folder: Path | None = None) -> None:
+    def __init__(
+        self, kind: Collectives, communicator: Communicator, recorder: Recorder, run_folder: Path | None = None
+    ) -> None:
         self._kind = kind
-        self._mesh = mesh
+        self._communicator = communicator
         self._recorder = recorder
         self.used = Collectives.LINKS
         self.is_all_to_all: Callable[[Group], bool] = lambda _: False
@@ -138,7 +140,7 @@ class CollectiveBackend:
         self._agreed = False  # all members have agreed that their process groups are ready
         self._failures = 0
         self._successes = 0
-        self._edits = -1  # the mesh's `edit_count` for which the process groups were made
+        self._edits = -1  # the communicator's `edit_count` for which the process groups were made
         self._members: tuple[str, ...] = ()  # the members that `_failures` were counted for
 
     def carry(
@@ -176,7 +178,7 @@ class CollectiveBackend:
         Without `groups`, none begin to form, so only the members that `work` needs have to call this.
         """
         self.used = Collectives.LINKS
-        have_formed = self._agreed and self._edits == self._mesh.edit_count
+        have_formed = self._agreed and self._edits == self._communicator.edit_count
         if not (have_formed if groups is None else self._has_process_groups(everyone, groups, device)):
             return work(lambda group: self._for_device(group, device))
         self.used = self._kind
@@ -194,7 +196,7 @@ class CollectiveBackend:
 
         An aborted collective looks like a successful one. This sends nothing, and is free after a device sync.
         """
-        if not self._unconfirmed or self._edits != self._mesh.edit_count:
+        if not self._unconfirmed or self._edits != self._communicator.edit_count:
             return
         try:
             for process_group in self._unconfirmed:
@@ -211,7 +213,7 @@ class CollectiveBackend:
         The members check them by comparing samples. Raises PeerLost if a result may be invalid.
         """
         self.confirm(everyone)
-        if self._steps_to_check and self._edits == self._mesh.edit_count:
+        if self._steps_to_check and self._edits == self._communicator.edit_count:
             self._compare_samples(everyone, "")
 
     def _compare_samples(self, everyone: Group, why: str) -> bool:
@@ -223,7 +225,7 @@ class CollectiveBackend:
         groups = [*(self._groups or {}).values()]
         balances = list[Balance]()
         try:
-            balances = [group.proof.take_balance(self._mesh.await_device) for group in groups if group.proof]
+            balances = [group.proof.take_balance(self._communicator.await_device) for group in groups if group.proof]
             for group in groups:
                 group.confirm()  # an abort leaves wrong bytes, too
         except RuntimeError as error:
@@ -250,7 +252,7 @@ class CollectiveBackend:
             return True
         if any(have_enqueued):
             everyone.barrier()  # all members must know the result before a link closes
-            for link in [*self._mesh.links.values()]:
+            for link in [*self._communicator.links.values()]:
                 link.shut_down()  # the nodes answer with a view, in which the step is repeated
             self._await_view(everyone)
         return False
@@ -298,7 +300,7 @@ class CollectiveBackend:
     def _await_view(self, everyone: Group, timeout_s: float | None = None) -> NoReturn:
         """Wait for the next view, which raises PeerLost; raise DeadlineExceeded if none comes in time."""
         what = "a view, after a process group has failed"
-        self._mesh.wait(lambda: False, timeout_s, what=lambda: what, needs=lambda: everyone.peers)
+        self._communicator.wait(lambda: False, timeout_s, what=lambda: what, needs=lambda: everyone.peers)
         raise AssertionError("the wait ends with an error")
 
     def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
@@ -313,14 +315,16 @@ class CollectiveBackend:
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
         """Return the ready process group of `group` on this device, or else `group` itself: the built-in transport."""
         process_group = (
-            (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edit_count else None
+            (self._groups or {}).get(group.members)
+            if self._agreed and self._edits == self._communicator.edit_count
+            else None
         )
         return group if process_group is None or process_group.device != device else process_group
 
     @property
     def is_on(self) -> bool:
         """Whether process groups have reduced this step's gradients, and the membership is unchanged."""
-        return self.used is not Collectives.LINKS and self._edits == self._mesh.edit_count
+        return self.used is not Collectives.LINKS and self._edits == self._communicator.edit_count
 
     def expects_nccl(self) -> bool:
         """Return whether NCCL is the backend, or will be once it has formed.
@@ -350,7 +354,9 @@ class CollectiveBackend:
             if not everyone.is_large or self._kind is Collectives.LINKS or self._failures >= FAILURES_MAX:
                 return False
             with suppress(DeadlineExceeded):
-                self._mesh.wait(self._has_forming_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S)
+                self._communicator.wait(
+                    self._has_forming_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S
+                )
         self._give_up(everyone, f"process groups have not formed within {sum(FORMING_PAUSES_S):.0f} s")
         return False
 
@@ -368,7 +374,7 @@ class CollectiveBackend:
         if group.device == device:
             return group
         if self._staging is None:
-            self._staging = HostStaging(device, self._mesh)
+            self._staging = HostStaging(device, self._communicator)
         self._has_staged |= isinstance(group, Group) and group.size > 1
         return DeviceGroup(group, self._staging)
 
@@ -417,7 +423,7 @@ class CollectiveBackend:
 
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
         """Advance the formation of process groups, and agree on whether to use them from now on."""
-        if self._edits != self._mesh.edit_count:
+        if self._edits != self._communicator.edit_count:
             self._begin_anew(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
             return
@@ -478,7 +484,7 @@ class CollectiveBackend:
         of faults that rule it out.
         """
         self.end()
-        self._edits = self._mesh.edit_count
+        self._edits = self._communicator.edit_count
         failures = self._failures if everyone.members == self._members else 0
         by_nccl = self._kind is Collectives.NCCL
         why_not = self._why_ruled_out or (self.faults.why_ruled_out() if by_nccl else "")
@@ -528,7 +534,7 @@ class CollectiveBackend:
         assert self._groups is not None
         if self._kind is Collectives.NCCL and device.type == "cuda":
             torch.cuda.empty_cache()  # NCCL can't allocate from torch's cache, which may have filled the device
-        tcp = self._mesh.address.get("tcp")
+        tcp = self._communicator.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         group = self._unformed.pop(0)
         peers = self.is_all_to_all(group), self.partners_in(group)

@@ -32,7 +32,7 @@ class FinishLine:
         """Tell the others that this member has finished its steps, and wait until all have."""
         world = self._member.world()
         last_step = torch.tensor([self._member.step])
-        linked = [peer for peer, worker_id in enumerate(world.members) if worker_id in world.mesh.links]
+        linked = [peer for peer, worker_id in enumerate(world.members) if worker_id in world.communicator.links]
         sends = [world.isend(last_step, peer, FINISHED_TAG) for peer in {*linked, *world.neighbour_ranks}]
         receipts = [self._listen_to(peer)[1] for peer in world.neighbour_ranks]
         world.wait([*sends, *receipts])

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.topology import View
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.core.member import Offer
 from elaswave.core.views import WorkerViews
 from elaswave.launch.worker import exit_report, successor
@@ -25,7 +25,7 @@ class InterimMembership:
 
     training_index: int
     client: NodeClient
-    mesh: Mesh
+    communicator: Communicator
     views: WorkerViews
     offer: Offer  # the digest and settings with which this process has joined, or will
     last_recovery: "Recovery | None"
@@ -65,17 +65,17 @@ def begin_interim(membership: InterimMembership) -> None:
     global _membership
     membership.client.report_training_ended()
     # The member's own callback would keep the finished training in memory.
-    membership.client.on_view = partial(_note_view, membership.views, membership.mesh)
-    membership.mesh.watcher = None
+    membership.client.on_view = partial(_note_view, membership.views, membership.communicator)
+    membership.communicator.watcher = None
     _membership = membership
     this_worker.has_finished = membership.has_state
     leave_at_exit()
 
 
-def _note_view(views: WorkerViews, mesh: Mesh, view: View) -> None:
+def _note_view(views: WorkerViews, communicator: Communicator, view: View) -> None:
     """Keep a view for the next training, which enters it."""
     if (interrupting_epoch := views.note_received(view)) is not None:
-        mesh.interrupt(interrupting_epoch)
+        communicator.interrupt(interrupting_epoch)
 
 
 def interim_membership() -> InterimMembership | None:
@@ -125,5 +125,5 @@ def _leave_job() -> None:
     if (membership := end_interim()) is not None:
         if membership.has_state:
             membership.client.finish()
-        membership.mesh.close()
+        membership.communicator.close()
         membership.client.close()

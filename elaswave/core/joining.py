@@ -11,7 +11,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.processes import started_ticks
 from elaswave.base.topology import View
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import public_command, versions
@@ -110,13 +110,13 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     if this_worker.is_unedited:
         exemptions.install()
     if (membership := end_interim()) is None:  # the script's first training; later ones keep its connections
-        client, mesh = connect(config)
+        client, communicator = connect(config)
         if config.elasticity.recheck and isinstance(client, NodeClient) and not this_worker.lacks_gpu:
             entry.burn_in()  # test the CPU while a spare is idle; not before it has a GPU, as this starts CUDA's driver
     else:
-        client, mesh = membership.client, membership.mesh
+        client, communicator = membership.client, membership.communicator
     this_worker.has_finished = False
-    return Member(config, client, mesh, recorder or Recorder(), probe, membership)
+    return Member(config, client, communicator, recorder or Recorder(), probe, membership)
 
 
 _client_with_rank: NodeClient | None = None  # of a spare that has a local rank, and has not joined yet
@@ -139,7 +139,7 @@ def wait_for_local_rank(until: Callable[[], bool] = lambda: False) -> None:
         sys.exit(0)
 
 
-def connect(config: Config) -> tuple[Client, Mesh]:
+def connect(config: Config) -> tuple[Client, Communicator]:
     """Connect to the node's agent, if there is a launcher, and open this worker's end of the transport.
 
     From now on the first SIGTERM or SIGINT makes this worker leave after the current step. Without a launcher that
@@ -155,7 +155,7 @@ def connect(config: Config) -> tuple[Client, Mesh]:
         NodeClient.connect(deadline=Deadline(elasticity.wait_for_workers_s)) if is_launched else SoloClient()
     )
     _client_with_rank = None
-    mesh = Mesh(
+    communicator = Communicator(
         worker_id=client.worker_id,
         host_id=client.host_id,
         secret=job_secret(os.environ.get("ELASWAVE_RUN_ID", "")) if is_launched else secrets.token_bytes(32),
@@ -169,7 +169,7 @@ def connect(config: Config) -> tuple[Client, Mesh]:
         leave_at_notice(client.ask_to_leave)
     elif config.checkpoint.every_steps:  # otherwise finishing the step would save nothing
         client.release = leave_at_notice(client.ask_to_leave)
-    return client, mesh
+    return client, communicator
 
 
 def _attention_releases(member: Member) -> dict[str, str]:
@@ -185,7 +185,7 @@ def take_rank(member: Member) -> None:
     A warm spare waits in here until it is needed, or raises Dismissed.
     """
     client = member.client
-    mesh = member.mesh
+    communicator = member.communicator
     recorder = member.recorder
     config = member.config
     is_new_member = member.view is None
@@ -194,13 +194,13 @@ def take_rank(member: Member) -> None:
         config_digest, facts = member.prepare_offer()
         facts = {**versions(member.device_kind), **_attention_releases(member), **facts}
         deadline = Deadline(patience_for_others_s(config))
-        address = {**mesh.address, **entry.address_entries(member)}
+        address = {**communicator.address, **entry.address_entries(member)}
         if member.ownership.has_folders:
             address[topology.LEASES_FOLDER] = True
         resumes = member.restart.follows_lost_state
         client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline, resumes=resumes)
     else:
-        mesh.timeout_s = config.elasticity.collective_timeout_s
+        communicator.timeout_s = config.elasticity.collective_timeout_s
     member.has_committed_step = has_begun(member.run_folder)  # perhaps while this worker waited as a spare
     this_worker.has_joined_late |= is_new_member and member.has_committed_step
     view = client.newest_view
@@ -220,7 +220,7 @@ def take_rank(member: Member) -> None:
         node_id=client.node_id,
         started_ticks=started_ticks(os.getpid()),
         memory=client.memory_inode,
-        listeners=mesh.listeners(),
+        listeners=communicator.listeners(),
     )
     member.ownership.acquire(waits=not member.has_committed_step)
     if is_new_member:

@@ -16,7 +16,7 @@ from elaswave.base.background_writes import background
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.torch_group import check
 from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics, ScriptState
@@ -94,7 +94,7 @@ class Member:
         self,
         config: Config,
         client: "Client",
-        mesh: Mesh,
+        communicator: Communicator,
         recorder: Recorder,
         probe: Probe | None = None,
         membership: "InterimMembership | None" = None,
@@ -103,7 +103,7 @@ class Member:
 
         Args:
             client: the connection to the node's agent.
-            mesh: the built-in transport to the other workers.
+            communicator: the built-in transport to the other workers.
             recorder: where events go.
             probe: a hook that may inject a fault at each part of a step or phase of a recovery.
             membership: what this process has kept from the script's previous training, if any.
@@ -111,7 +111,7 @@ class Member:
         first_use.note_joined()
         self.config = config
         self.client = client
-        self.mesh = mesh
+        self.communicator = communicator
         self.recorder = recorder
         self._probe = probe
         self.engine = Engine()
@@ -156,20 +156,20 @@ class Member:
         self._passes: deque[torch.Event] = deque()
         self.slow_down: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
         kind = config.elasticity.collectives
-        self.collective_backend = CollectiveBackend(kind, mesh, recorder, self.run_folder)
+        self.collective_backend = CollectiveBackend(kind, communicator, recorder, self.run_folder)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
             if config.model.name == DEEPSPEED_MODEL_NAME:
                 why = "the DeepSpeed engine uses the built-in transport; leave this out"
                 raise ConfigError("elasticity.collectives", str(kind), why)
             check(kind, device.choose(config.training.device, 0))
         self.liveness = Liveness(config.elasticity, client)
-        mesh.watcher = self.liveness
-        mesh.is_interrupted_since = client.is_interrupted_since
+        communicator.watcher = self.liveness
+        communicator.is_interrupted_since = client.is_interrupted_since
         self.finish_line = FinishLine(self)
         self.liveness.check_peers = self.finish_line.check_not_crossed
         client.on_view = self._on_view
         if membership is None and (control := client.fileno()) is not None:
-            mesh.attach(control, client.on_readable)
+            communicator.attach(control, client.on_readable)
 
     @property
     def step(self) -> int:
@@ -190,8 +190,8 @@ class Member:
         self.ownership.close(has_finished=self.has_finished)
         self.collective_backend.close()
         if not self.stays_in_job:
-            self.mesh.detach()
-            self.mesh.close()
+            self.communicator.detach()
+            self.communicator.close()
             self.client.close()
         self.recorder.close()
         if self.flushes_denormals:
@@ -247,7 +247,7 @@ class Member:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""
         self._passes.clear()
         if self._uses_accelerator:
-            self.mesh.await_device(device_copies.record_event(self.device))
+            self.communicator.await_device(device_copies.record_event(self.device))
 
     def keep_pace(self) -> None:
         """Limit how far the device lags behind the host, so that progress is known. Call it after enqueueing a pass."""
@@ -255,7 +255,7 @@ class Member:
             return
         self._passes.append(device_copies.record_event(self.device))
         if len(self._passes) > QUEUED_PASSES_MAX:
-            self.mesh.await_device(self._passes.popleft())
+            self.communicator.await_device(self._passes.popleft())
 
     @property
     def _uses_accelerator(self) -> bool:
@@ -343,9 +343,9 @@ class Member:
         interrupting_epoch = self.views.note_received(view)
         self.timings.note_view(view)
         if interrupting_epoch is not None:
-            self.mesh.interrupt(interrupting_epoch)
+            self.communicator.interrupt(interrupting_epoch)
         elif view.member(self.client.worker_id) is not None:
-            self.mesh.report_broken_links()  # again: the primary forgets such reports with every view
+            self.communicator.report_broken_links()  # again: the primary forgets such reports with every view
         self.engine.note_view(view)
 
     @property
@@ -389,7 +389,7 @@ class Member:
         return self.views.entered_epoch
 
     def world(self) -> Group:
-        return self.mesh.group(WORLD)
+        return self.communicator.group(WORLD)
 
     def reach(self, point: StepPart | Phase) -> None:
         """Report progress to the agent, and trigger an injected fault that is due at this point."""

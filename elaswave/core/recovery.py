@@ -118,7 +118,9 @@ def _enter_view(
 def _next_view(member: Member) -> View:
     """Wait until there is a view that this worker can enter, as the job isn't paused in it, and return it."""
     deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
-    while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.newest_peer_epoch)) is None:
+    while (
+        target := member.views.next_to_enter(member.client.worker_id, member.communicator.inbox.newest_peer_epoch)
+    ) is None:
         member.client.wait_view(member.newest_epoch(), deadline)
     return target
 
@@ -127,9 +129,9 @@ def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_s
     """Set up the transport for a view and the plan's groups; within the same view, only the groups change."""
     all_groups = {WORLD: GroupSpec(view.worker_ids()), **groups}
     if is_same_view:
-        member.mesh.regroup(all_groups)
+        member.communicator.regroup(all_groups)
     else:
-        member.mesh.edit(view.epoch, {peer.worker_id: peer.address for peer in view.members}, all_groups)
+        member.communicator.edit(view.epoch, {peer.worker_id: peer.address for peer in view.members}, all_groups)
 
 
 def _compare_measurements(member: Member, recovery: Recovery, view: View) -> View | None:

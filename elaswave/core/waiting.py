@@ -176,11 +176,11 @@ def poll_views(member: "Member") -> None:
 def poll_peers(member: "Member") -> None:
     """Wait a moment for messages, without being taken for hung. Raises PeerLost."""
     show_progress(member)
-    member.mesh.poll(POLL_S)
+    member.communicator.poll(POLL_S)
 
 
 def show_progress(member: "Member") -> None:
     """Report progress to the agent and the peers, so that a member that waits isn't taken for hung."""
     if not member.has_finished:
         member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # this point has the longest timeout
-    member.mesh.announce_progress()
+    member.communicator.announce_progress()

@@ -271,7 +271,7 @@ class Reset(Fault):
             if job.view is None:
                 return
             for member in job.view.members:
-                link = job.mesh.links.get(member.worker_id)
+                link = job.communicator.links.get(member.worker_id)
                 if link is not None and self.peer in (None, member.rank):
                     _reset(link.sock)
 

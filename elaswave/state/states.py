@@ -363,7 +363,7 @@ def gather_packed(
     targets = [[buffer for buffer, _ in of_member] for of_member in buffers]
     staged = [tensor for tensor in tensors if tensor.is_cpu or on_device is None]
     host_targets = [[target for target in of_member if target.is_cpu] for of_member in targets]
-    _gather_bytes(group.all_gather, group.mesh.read(_bytes_of(staged)), host_targets)
+    _gather_bytes(group.all_gather, group.communicator.read(_bytes_of(staged)), host_targets)
     if on_device is None:
         return [_unpack_on(device, skeleton, of_member) for skeleton, of_member in zip(skeletons, buffers, strict=True)]
     device_targets = [[target for target in of_member if not target.is_cpu] for of_member in targets]
@@ -426,7 +426,7 @@ def _transfer(
         buffers = _buffers_for(skeleton, _reusable_tensors(outdated))
         tensors = [buffer for buffer, _ in buffers]
     for parts in _messages(tensors):
-        host_parts = group.mesh.read(parts)
+        host_parts = group.communicator.read(parts)
         message = host_parts[0] if len(host_parts) == 1 else torch.cat(host_parts)
         pass_on(message)
         if group.rank != source and len(host_parts) > 1:

@@ -130,10 +130,10 @@ def test_who_waits_for_a_block_hears_of_a_lost_member(hanging: Callable[[], None
     heard = os.eventfd(1)
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
         x, out = torch.ones(8, device=job.device), torch.zeros(4, device=job.device)
-        job.member.mesh.attach(heard, lambda: job.member.mesh.interrupt(99))
+        job.member.communicator.attach(heard, lambda: job.member.communicator.interrupt(99))
         hanging()
         with pytest.raises(PeerLost):
-            DeviceGroup(Twins([]), HostStaging(job.device, job.member.mesh)).reduce_scatter(x, out)  # type: ignore[arg-type]
+            DeviceGroup(Twins([]), HostStaging(job.device, job.member.communicator)).reduce_scatter(x, out)  # type: ignore[arg-type]
         pretend.hang(hangs=False)
     os.close(heard)
 

@@ -45,7 +45,7 @@ def small_buckets(monkeypatch):
 
 
 def group_of(job, size):
-    members = SimpleNamespace(mesh=job.member.mesh, rank=0, size=size, members=tuple("abcdefgh"[:size]))
+    members = SimpleNamespace(communicator=job.member.communicator, rank=0, size=size, members=tuple("abcdefgh"[:size]))
     group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
     group.thread.join(30)
     assert group.state == group.READY
@@ -122,8 +122,8 @@ def gradients_after_a_step(kind, numerics, device, group, way):
 class Alone(TorchGroup):
     """A group of one, which gives the true means."""
 
-    def __init__(self, mesh):
-        self.mesh, self.device, self.rank, self.size = mesh, DEVICE, 0, 1
+    def __init__(self, communicator):
+        self.communicator, self.device, self.rank, self.size = communicator, DEVICE, 0, 1
 
     def reduce_scatter(self, x, out, spans=None):
         out.copy_(x)
@@ -132,7 +132,7 @@ class Alone(TorchGroup):
 @pytest.mark.parametrize("numerics", [Numerics.EXACT, Numerics.COMPACT])
 def test_weighted_gradients_of_mixed_dtypes_have_the_bits_of_the_cpu(numerics):
     with joined(numerics) as job:
-        group = Alone(job.member.mesh)
+        group = Alone(job.member.communicator)
         on_cpu = gradients_after_a_step(Sums, numerics, CPU, SimpleNamespace(size=1, rank=0), "at the end")
         for kind in (Sums, NarrowSums):
             for way in ("at the end", "overlapped", "audited"):

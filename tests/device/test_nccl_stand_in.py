@@ -152,7 +152,7 @@ def members(job: Job, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
     for name in [name for name in os.environ if "NCCL" in name]:
         monkeypatch.delenv(name)
-    return SimpleNamespace(mesh=job.member.mesh, rank=0, size=2, members=("this", "another"))
+    return SimpleNamespace(communicator=job.member.communicator, rank=0, size=2, members=("this", "another"))
 
 
 @pytest.fixture
@@ -248,7 +248,7 @@ def test_the_watchdog_of_nccl_lets_other_members_take_their_time(group: TorchGro
 
 def test_a_link_that_closes_aborts_the_group_while_the_main_thread_hears_nothing(members: Any):
     near, far = socket.socketpair()
-    with near, far, patch.dict(members.mesh.links, another=SimpleNamespace(fd=near.fileno(), is_closed=False)):
+    with near, far, patch.dict(members.communicator.links, another=SimpleNamespace(fd=near.fileno(), is_closed=False)):
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
         far.send(b"a message")
@@ -286,12 +286,12 @@ def test_an_operation_that_does_not_end_is_reported_and_an_error_of_nccl_closes_
     monkeypatch.setattr(guard, "REPORT_S", 0.01)
     suspects = queue.SimpleQueue()
     monkeypatch.setattr(
-        members.mesh, "watcher", SimpleNamespace(on_device_stalled=lambda suspect, *_: suspects.put(suspect))
+        members.communicator, "watcher", SimpleNamespace(on_device_stalled=lambda suspect, *_: suspects.put(suspect))
     )
     here, there = socket.socketpair()
     was_shut_down = threading.Event()
     link = SimpleNamespace(fd=here.fileno(), is_closed=False, is_host_unreachable=False, shut_down=was_shut_down.set)
-    with here, there, patch.dict(members.mesh.links, another=link):
+    with here, there, patch.dict(members.communicator.links, another=link):
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
         torch.accelerator.synchronize()
@@ -312,7 +312,7 @@ def test_a_group_that_forms_is_given_up_when_a_member_is_lost(hears: str, member
     try:
         found = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         if hears == "at once":
-            members.mesh.edit_count += 1
+            members.communicator.edit_count += 1
         else:
             found.end()
         found.thread.join(30)

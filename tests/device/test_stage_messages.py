@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import elaswave as ew
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.execution.messages import message_tag
 from elaswave.engines.pipeline.planner.timetable import Transfer
@@ -39,8 +39,8 @@ class Echo:
     rank = 0
     members = ("this", "another")
 
-    def __init__(self, mesh: Mesh) -> None:
-        self.mesh = mesh
+    def __init__(self, communicator: Communicator) -> None:
+        self.communicator = communicator
         self.on_wire = deque[torch.Tensor]()
         self.launched_on: list[torch.Stream] = []
         self.header_handle = SimpleNamespace(done=True)
@@ -82,7 +82,7 @@ class Echo:
 @pytest.fixture
 def echo() -> Iterator[Echo]:
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
-        yield Echo(job.member.mesh)
+        yield Echo(job.member.communicator)
 
 
 def outputs() -> list[torch.Tensor]:
@@ -169,7 +169,7 @@ def test_an_error_of_the_process_group_or_a_transfer_without_end_interrupts_the_
     messages = echo.messages()
     messages.send(outputs(), 1, OUT)
     torch.accelerator.synchronize()
-    monkeypatch.setattr(echo.mesh, "timeout_s", 0.01)
+    monkeypatch.setattr(echo.communicator, "timeout_s", 0.01)
     with pytest.raises(PeerLost):
         messages.receive(IN)
 

@@ -30,7 +30,7 @@ def test_a_wait_for_a_device_that_hangs_is_interrupted():
     heard = os.eventfd(1)
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
         x = torch.ones(8, device=job.device)
-        job.member.mesh.attach(heard, lambda: job.member.mesh.interrupt(99))
+        job.member.communicator.attach(heard, lambda: job.member.communicator.interrupt(99))
         pretend.hang()
         with pytest.raises(PeerLost):
             job.member.await_device()
@@ -50,7 +50,7 @@ def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypa
             return
         entered.append(job.step)
         pretend.hang(hangs=False)
-        job.member.mesh._epoch_watch.interrupted_by_epoch = 0
+        job.member.communicator._epoch_watch.interrupted_by_epoch = 0
 
     monkeypatch.setattr(ActiveWorkers, "recover", recover)
     model = nn.Linear(4, 2)
@@ -58,7 +58,7 @@ def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypa
         model.to(job.device)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
         job.keep(model, optimizer)
-        job.member.mesh.attach(heard, partial(_hear, job, heard))
+        job.member.communicator.attach(heard, partial(_hear, job, heard))
         for step in job.steps(DataLoader(torch.ones(12, 4), 4), batches_per_step=1):
             for x in step:
                 model(copy_to_device(x, job.device)).sum().backward()
@@ -74,14 +74,14 @@ def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypa
 def test_a_recovery_that_waits_for_a_device_hears_of_a_newer_view():
     heard, rule = os.eventfd(0), decaying(AdamW, ((0, 64),), 64, lambda step: 0.1)
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
-        job.member.mesh.attach(heard, partial(_hear, job, heard))
+        job.member.communicator.attach(heard, partial(_hear, job, heard))
         shard = make_shard(rule, ((0, 64),), job.device)
         assert isinstance(shard, DeviceOptimizer)
         shard.initialise(torch.ones(64))
         new = shard.step(torch.ones(64, device=job.device), 1.0)
         _hang(heard)
         with pytest.raises(PeerLost):
-            shard.await_arrival(job.member.mesh.await_device)
+            shard.await_arrival(job.member.communicator.await_device)
         pretend.hang(hangs=False)
         assert torch.equal(shard.state(new.version).tensors[MASTER], shard.device_slot(new).tensors[MASTER].cpu())
     os.close(heard)
@@ -95,7 +95,7 @@ def _hang(heard: int) -> None:
 
 def _hear(job: ew.Job, heard: int) -> None:
     os.eventfd_read(heard)
-    job.member.mesh.interrupt(99)
+    job.member.communicator.interrupt(99)
 
 
 def test_an_error_of_the_device_says_that_another_worker_takes_over():

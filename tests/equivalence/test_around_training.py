@@ -216,7 +216,7 @@ if sys.modules["accelerate"].PartialState().is_main_process:
 COUNT_LINKS = """
 assert {*map(str, Path().glob("saved-*"))} == {f"saved-{number}" for number in range(5)}
 assert summed(torch.ones(1)) == dist.get_world_size()
-Path(f"links-{os.getpid()}").write_text(str(len(sys.modules["elaswave.core.interim"].interim_membership().mesh.links)))
+Path(f"links-{os.getpid()}").write_text(str(len(sys.modules["elaswave.core.interim"].interim_membership().communicator.links)))
 dist.barrier()
 """
 

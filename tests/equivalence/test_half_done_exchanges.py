@@ -23,7 +23,7 @@ def interrupted(group, *arguments):
         if group.rank == 2:
             os.kill(os.getpid(), signal.SIGKILL)
         while group.rank == 1:
-            group.mesh.poll(1.0)  # raises PeerLost, as if the result had not arrived
+            group.communicator.poll(1.0)  # raises PeerLost, as if the result had not arrived
     return result
 
 agreements.reduce_bytes = interrupted

@@ -90,7 +90,7 @@ def test_every_operation(members: int, transport: str) -> None:
 
 def test_one_that_may_not_read_the_others_gets_the_same() -> None:
     def body(me: Rank) -> str:
-        me.mesh._may_read_peer_memory = me.rank != 1
+        me.communicator._may_read_peer_memory = me.rank != 1
         return every_operation(me)
 
     with start(3, body) as ranks:
@@ -124,7 +124,7 @@ def test_blocked_operation_is_freed_and_redone(operation: str, transport: str) -
         x, out = pattern(me.rank, 500_000, torch.int64), torch.zeros(500_000, dtype=torch.int64)
         me.tell(ready=True)
         if me.rank == 3:
-            me.mesh.wait(lambda: False)
+            me.communicator.wait(lambda: False)
         with pytest.raises(PeerLost):
             OPERATIONS[operation](group, x, out)
         group = me.enter()
@@ -175,13 +175,13 @@ def test_who_waits_for_a_member_that_has_gone_on_follows_it(before: bool) -> Non
     def body(me: Rank) -> str:
         if me.rank < 2:
             group = me.enter()
-            me.mesh.interrupt = lambda epoch: None  # type: ignore[method-assign]
+            me.communicator.interrupt = lambda epoch: None  # type: ignore[method-assign]
             me.tell(ready=True)
         if me.rank == 1:
             with pytest.raises(PeerLost):
                 group.recv(torch.zeros(1), 0)
         elif me.rank == 0 and before:  # it is asked before it goes on
-            me.mesh.wait(lambda: bool(me.mesh.inbox._links_awaiting_epoch))
+            me.communicator.wait(lambda: bool(me.communicator.inbox._links_awaiting_epoch))
         me.enter().barrier()
         return "ok"
 
@@ -223,7 +223,7 @@ def test_two_hundred_edits_leave_nothing_behind() -> None:
         """What is open, once links that have ended are closed, which is done aside."""
         deadline = Deadline(20)
         while True:
-            me.mesh.poll()
+            me.communicator.poll()
             count = _open_fds() + Path("/proc/self/maps").read_text().count("memfd")
             if count <= expected or not expected or deadline.passed():
                 return count
@@ -233,9 +233,9 @@ def test_two_hundred_edits_leave_nothing_behind() -> None:
         out = torch.zeros(20_000, dtype=torch.int64)
         for turn in range(200):
             if turn % 2 and me.rank == 2:
-                for peer in list(me.mesh.links):
-                    me.mesh._drop(me.mesh.links[peer])
-                me.mesh.poll()
+                for peer in list(me.communicator.links):
+                    me.communicator._drop(me.communicator.links[peer])
+                me.communicator.poll()
                 me.tell(at=turn)
                 continue
             group = me.enter()
@@ -262,12 +262,12 @@ def other_groups(me: Rank) -> list[float]:
     for pairs in ([(0, 1), (2, 3)], [(0, 2), (1, 3)], [(0, 2), (1, 3)], [(0, 3), (1, 2)]):
         mine = next(pair for pair in pairs if me.rank in pair)
         pair = GroupSpec(tuple(world.members[rank] for rank in mine))
-        me.mesh.regroup({"world": world.spec, "pair": pair})
-        assert me.mesh.group("world") is world
+        me.communicator.regroup({"world": world.spec, "pair": pair})
+        assert me.communicator.group("world") is world
         for _ in range(3):
             world.all_reduce(torch.ones(70_001))
             total = torch.full((70_001,), float(10**me.rank))
-            me.mesh.group("pair").all_reduce(total)
+            me.communicator.group("pair").all_reduce(total)
         world.barrier()
         found.append(float(total[-1]))
     return found

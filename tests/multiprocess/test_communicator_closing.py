@@ -1,4 +1,4 @@
-"""A peer that closes its mesh: what it had sent is still read, and nobody waits long for what it had not."""
+"""A peer that closes its communicator: what it had sent is still read, and nobody waits long for what it had not."""
 
 import os
 import signal
@@ -19,8 +19,8 @@ ELEMENTS = 3 << 17
 
 def leave(me: Rank) -> None:
     """Close everything while the process lives on."""
-    me.mesh.detach()
-    me.mesh.close()
+    me.communicator.detach()
+    me.communicator.close()
     me.tell(closed=True)
     signal.pause()
 
@@ -48,7 +48,7 @@ def test_a_wait_for_a_member_that_has_closed_ends(operation: str, transport: str
 
     def body(me: Rank) -> str:
         reported: list[str] = []
-        me.mesh._on_broken = lambda peer, why: reported.append(peer)
+        me.communicator._on_broken = lambda peer, why: reported.append(peer)
         group = me.enter()
         x = torch.ones(ELEMENTS)
         group.all_reduce(x)
@@ -115,9 +115,9 @@ def test_waits_that_do_not_need_the_closed_one_go_on() -> None:
             leave(me)
         x = torch.full((10,), float(me.rank))
         if me.rank == 1:
-            me.mesh.wait(lambda: bool(me.mesh._epoch_watch.broken_since_s))
+            me.communicator.wait(lambda: bool(me.communicator._epoch_watch.broken_since_s))
             since_s = SYSTEM.monotonic()
-            me.mesh.wait(lambda: SYSTEM.monotonic() - since_s > 2.0)
+            me.communicator.wait(lambda: SYSTEM.monotonic() - since_s > 2.0)
             group.send(x, 0)
         else:
             group.recv(x, 1)

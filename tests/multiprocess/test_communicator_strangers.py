@@ -1,4 +1,4 @@
-"""Strangers on the listeners of working meshes: nothing of theirs is parsed, and the members do not notice."""
+"""Strangers on the listeners of communicators: nothing of theirs is parsed, and the members don't notice."""
 
 import socket
 import struct
@@ -27,7 +27,7 @@ def body(me: Rank) -> dict:
     for name in ("_parse", "_accept_hello"):
         _spy(name, parsed)
     most, broken = 0, []
-    me.mesh._on_broken = lambda peer, why: broken.append([peer, why])
+    me.communicator._on_broken = lambda peer, why: broken.append([peer, why])
     for turn in range(3):
         group = me.enter()
         for size in (10, 50_000):
@@ -35,9 +35,9 @@ def body(me: Rank) -> dict:
             group.all_reduce(x)
             assert int(x.sum()) == size * 3
         me.tell(turn=turn)
-        most = max(most, len(me.mesh._listeners.strangers))
-    strangers = [link.peer for link in parsed if link not in me.mesh.links.values()]
-    return {"strangers parsed": strangers, "broken": broken, "links": sorted(me.mesh.links), "most": most}
+        most = max(most, len(me.communicator._listeners.strangers))
+    strangers = [link.peer for link in parsed if link not in me.communicator.links.values()]
+    return {"strangers parsed": strangers, "broken": broken, "links": sorted(me.communicator.links), "most": most}
 
 
 def _spy(name: str, parsed: list[link_module.Link]) -> None:

@@ -44,7 +44,7 @@ def agree_in_every_way(me: Rank):
         assert torch.equal(states.broadcast(group, floats_of(me.rank), source), floats_of(source))
     assert torch.equal(states.send_to(group, floats_of(me.rank), 0, range(1, SIZE)), floats_of(0))
     group.barrier()
-    return sorted(map(group.members.index, me.mesh.links))
+    return sorted(map(group.members.index, me.communicator.links))
 
 
 def test_agreements_need_only_the_links_of_the_tree():
@@ -66,7 +66,7 @@ def test_large_tensors_are_gathered_in_a_ring(monkeypatch):
         group.all_gather(torch.cat([whole[:0], *(whole[slice(*span)] for span in spans[me.rank])]), gathered, spans)
         assert torch.equal(gathered, whole)
         group.barrier()
-        return len(me.mesh.links)
+        return len(me.communicator.links)
 
     assert max(results_of(body, transport="mixed")) <= tree.CHILDREN_MAX + 2
 
@@ -84,7 +84,7 @@ def test_the_rows_of_a_saved_tensor_reach_the_first_member_along_the_tree(num_sh
             whole = None if me.rank else torch.zeros_like(tensor, dtype=torch.bfloat16)
             to_main._send_rows(group, tensor, torch.bfloat16, whole)
             assert me.rank or torch.equal(whole, tensor.bfloat16())
-        return len(me.mesh.links)
+        return len(me.communicator.links)
 
     assert max(results_of(body)) <= tree.CHILDREN_MAX
 
@@ -96,12 +96,12 @@ def test_any_two_reach_each_other_whoever_begins(transport):
 
     def body(me: Rank):
         group = me.enter()
-        me.mesh.send_note(group.members[me.rank - 7], 5, bytes([me.rank]))
+        me.communicator.send_note(group.members[me.rank - 7], 5, bytes([me.rank]))
         sends = [(to, torch.tensor([number])) for number, (sender, to) in enumerate(pairs) if sender == me.rank]
         receives = [(sender, torch.tensor([-1])) for sender, to in pairs if to == me.rank]
         group.shift(sends, receives)
-        me.mesh.wait(lambda: bool(me.mesh.notes_with(5)))
-        assert [*me.mesh.notes_with(5).values()] == [bytes([(me.rank + 7) % SIZE])]
+        me.communicator.wait(lambda: bool(me.communicator.notes_with(5)))
+        assert [*me.communicator.notes_with(5).values()] == [bytes([(me.rank + 7) % SIZE])]
         total = torch.empty(10_000, dtype=torch.int64)
         group.reduce_scatter(torch.ones(SIZE * len(total), dtype=torch.int64), total)
         assert total.eq(SIZE).all()
@@ -119,15 +119,15 @@ def test_a_member_that_is_awaited_in_a_newer_epoch_hears_of_it_without_a_link(mo
     def body(me: Rank):
         group = me.enter()
         group.barrier()
-        assert me.rank != first or group.members[last] not in me.mesh.links
+        assert me.rank != first or group.members[last] not in me.communicator.links
         if me.rank == first:
-            me.mesh.edit(me.mesh.epoch + 1, me.mesh._view_addresses, {"world": group.spec})
+            me.communicator.edit(me.communicator.epoch + 1, me.communicator._view_addresses, {"world": group.spec})
             group.recv(torch.zeros(1), last)
         elif me.rank == last:
-            me.mesh.wait(lambda: me.mesh.inbox.newest_peer_epoch > me.mesh.epoch, poll_s=0.01)
-            me.mesh.edit(me.mesh.epoch + 1, me.mesh._view_addresses, {"world": group.spec})
+            me.communicator.wait(lambda: me.communicator.inbox.newest_peer_epoch > me.communicator.epoch, poll_s=0.01)
+            me.communicator.edit(me.communicator.epoch + 1, me.communicator._view_addresses, {"world": group.spec})
             group.send(torch.zeros(1), first)
-        return me.mesh.epoch
+        return me.communicator.epoch
 
     assert results_of(body) == [2] + [1] * (SIZE - 2) + [2]
 
@@ -151,11 +151,11 @@ def test_the_progress_of_a_leaf_reaches_every_waiting_member_once(monkeypatch):
     def body(me: Rank):
         group = me.enter()
         group.barrier()
-        inbox = me.mesh.inbox
+        inbox = me.communicator.inbox
         if me.rank == SIZE - 1:
-            me.mesh.announce_progress()
+            me.communicator.announce_progress()
         else:
-            me.mesh.wait(lambda: inbox.num_progress_frames > 0 and not inbox.progressing_peers, poll_s=0.01)
+            me.communicator.wait(lambda: inbox.num_progress_frames > 0 and not inbox.progressing_peers, poll_s=0.01)
         group.barrier()
         return inbox.num_progress_frames
 

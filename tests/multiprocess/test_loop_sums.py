@@ -197,10 +197,10 @@ def test_sums_are_reduced_while_the_last_batch_is_computed(kind: Collectives, mo
         return found
 
     def body(me: Rank) -> list[Any]:
-        group, collective_backend = me.enter(), CollectiveBackend(kind, me.mesh, Recorder())
+        group, collective_backend = me.enter(), CollectiveBackend(kind, me.communicator, Recorder())
         while kind is Collectives.GLOO and collective_backend.used is not kind:
             collective_backend.carry(group, [group], CPU, lambda via: None)
-            me.mesh.poll(0.01)
+            me.communicator.poll(0.01)
         found = train(new_sums(), me.rank, 2, collective_backend, group)
         collective_backend.close()
         return [[told for told, _ in found], [one for _, one in found] == expected]
@@ -222,7 +222,7 @@ def test_sums_outlive_a_worker_that_is_lost_while_they_are_brought_together(tran
         compute(sums, [[0, 1, 2, 3], [4], [5]][me.rank])
         me.tell(ready=True)
         if me.rank == 2:
-            me.mesh.wait(lambda: False)
+            me.communicator.wait(lambda: False)
         with pytest.raises(PeerLost):
             mean(sums, group)
         group = me.enter()

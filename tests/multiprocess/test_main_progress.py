@@ -19,25 +19,25 @@ class Worker:
     """Has one position in each section of its script."""
 
     def __init__(self, me: Rank, main: int) -> None:
-        self.mesh = me.mesh
+        self.communicator = me.communicator
         self.group = me.enter()
         self.group.barrier()
         self.route = route_to(worker_id(main), worker_id(me.rank), self.group.members)
         self.announcer = Announcer()
         self.section = 0
-        self.mesh.on_wait = self.on_wait
+        self.communicator.on_wait = self.on_wait
 
     def on_wait(self):
-        self.announcer.release(self.mesh, before=bytes([self.section + 1]))
-        relay(self.mesh, self.route)
+        self.announcer.release(self.communicator, before=bytes([self.section + 1]))
+        relay(self.communicator, self.route)
 
     def ask(self):
-        wait = Wait(self.mesh, bytes([self.section, 0]))
-        self.mesh.wait(partial(wait.is_answered, self.route), needs=lambda: [wait.asked])
+        wait = Wait(self.communicator, bytes([self.section, 0]))
+        self.communicator.wait(partial(wait.is_answered, self.route), needs=lambda: [wait.asked])
         return wait.joint_task()
 
     def announce(self, tag, *numbers):
-        self.announcer.announce(self.mesh, [*self.mesh.links], tag, bytes([self.section, *numbers]))
+        self.announcer.announce(self.communicator, [*self.communicator.links], tag, bytes([self.section, *numbers]))
 
     def agree(self):
         self.group.barrier()
@@ -63,7 +63,7 @@ def test_those_that_ask_pass_after_the_task_of_the_main_worker(main, tmp_path):
                 assert worker.ask() == (7 if task == "joint" else None)
                 assert (tmp_path / str(section)).exists()
             worker.agree()
-        return len(me.mesh.links) - len(worker.group.position.neighbours)
+        return len(me.communicator.links) - len(worker.group.position.neighbours)
 
     with start(SIZE, body) as ranks:
         ranks.view(range(SIZE))

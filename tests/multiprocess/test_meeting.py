@@ -37,7 +37,12 @@ def meetings_of(me: Rank) -> Meetings:
     unused = dict.fromkeys(["views", "offer", "last_recovery", "engine_state"])
     successors = tuple(map(worker_id, [0, *range(me.size)]))
     membership = InterimMembership(
-        training_index=1, client=Client(me), mesh=me.mesh, has_state=True, successors=successors, **unused
+        training_index=1,
+        client=Client(me),
+        communicator=me.communicator,
+        has_state=True,
+        successors=successors,
+        **unused,
     )
     return Meetings(membership, meanwhile=lambda: None)
 
@@ -69,10 +74,10 @@ def test_survivors_pass_without_those_that_never_come(victims, tmp_path):
         meetings = meetings_of(me)
         me.tell(has_entered=True)
         if me.rank in victims:
-            me.mesh.wait(lambda: False)
+            me.communicator.wait(lambda: False)
         assert meet(meetings, tmp_path) == len(survivors)
         assert gather(meetings, me.rank) == survivors
-        return len(me.mesh.links)
+        return len(me.communicator.links)
 
     survivors = [rank for rank in range(SIZE) if rank not in victims]
     with start(SIZE, body) as ranks:
@@ -126,8 +131,8 @@ def test_those_that_a_failure_cuts_off_from_the_release_follow_the_others(afterw
     def body(me: Rank):
         meetings = meetings_of(me)
         if me.rank == INNER:
-            send_note = me.mesh.send_note
-            me.mesh.send_note = lambda peer, tag, note: (
+            send_note = me.communicator.send_note
+            me.communicator.send_note = lambda peer, tag, note: (
                 os._exit(0) if tag == PASSED_TAG and note else send_note(peer, tag, note)
             )
         me.tell(have_come=meet(meetings, tmp_path))

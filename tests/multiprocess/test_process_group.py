@@ -35,7 +35,7 @@ def one_process(sizes: list[int]) -> torch.Tensor:
 def train_across_a_kill(me: Rank) -> dict:
     torch.set_num_threads(1)
     me.enter()
-    group = ElasticProcessGroup(me.mesh, "world")
+    group = ElasticProcessGroup(me.communicator, "world")
     # DDP looks names up in a default group, whatever group it is given
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     model = make_model()
@@ -46,7 +46,7 @@ def train_across_a_kill(me: Rank) -> dict:
         step = len(sizes)
         if step == LOST_AT and me.rank == 3:
             me.tell(at=step)
-            me.mesh.wait(lambda: False)
+            me.communicator.wait(lambda: False)
         optimizer.zero_grad()
         try:
             wrapped(batch(step, me.rank)).pow(2).mean().backward()
@@ -79,7 +79,7 @@ def test_ddp_trains_on_across_a_kill() -> None:
 
 def every_call(me: Rank) -> str:
     me.enter()
-    group = ElasticProcessGroup(me.mesh, "world")
+    group = ElasticProcessGroup(me.communicator, "world")
     rank, size = group.rank(), group.size()
     x = torch.full((5, 3), float(rank + 1)).t()  # not contiguous
     dist.all_reduce(x, group=group)

@@ -27,10 +27,10 @@ def enter_grid(me: Rank, grid):
     world = me.enter()
     along = {axis: grid.ranks_along(axis, me.rank) for axis in ("shards", "replicas")}
     groups = {axis: GroupSpec(tuple(world.members[rank] for rank in ranks)) for axis, ranks in along.items()}
-    me.mesh.regroup({"world": world.spec, **groups})
+    me.communicator.regroup({"world": world.spec, **groups})
 
     def carry(device, work, axis):
-        work(me.mesh.group(axis))
+        work(me.communicator.group(axis))
         return True
 
     return world, carry

@@ -108,7 +108,7 @@ def train(me: Rank, held: Held, last: int, *, repeat: bool) -> None:
         slot = held.optimizer.step(given, SCALE)
         held.pool.start_update(step, slot.scalars, given[None], SCALE)
         held.pool.finish()
-        me.mesh.group("world").barrier()
+        me.communicator.group("world").barrier()
         held.optimizer.commit()
         if step == FATAL_STEP and me.rank == VICTIM:
             me.tell(committed=True)
@@ -117,13 +117,13 @@ def train(me: Rank, held: Held, last: int, *, repeat: bool) -> None:
             held.catch_up()
         else:
             held.pool.start_state(held.optimizer.state())
-        me.mesh.poll()
+        me.communicator.poll()
         held.pool.finish()
 
 
 def train_until_lost(me: Rank, held: Held, *, repeat: bool) -> None:
     train(me, held, FATAL_STEP, repeat=repeat)
-    me.mesh.wait(lambda: False)
+    me.communicator.wait(lambda: False)
 
 
 def reference() -> int:

@@ -44,17 +44,17 @@ def steps(me: Rank, collective_backend: CollectiveBackend, group: Group, wanted:
         assert torch.equal(mine, numbers(me.rank))
         if collective_backend.used is wanted:
             return number
-        me.mesh.poll(0.01)
+        me.communicator.poll(0.01)
     raise AssertionError("no process group has come to be")
 
 
 def test_a_process_group_forms_behind_the_steps_and_again_without_a_lost_member():
     def body(me: Rank) -> list[int]:
-        group, collective_backend = me.enter(), CollectiveBackend(Collectives.GLOO, me.mesh, Recorder())
+        group, collective_backend = me.enter(), CollectiveBackend(Collectives.GLOO, me.communicator, Recorder())
         found = [steps(me, collective_backend, group, Collectives.GLOO)]
         me.tell(ready=True)
         if me.rank == 2:
-            me.mesh.wait(lambda: False)
+            me.communicator.wait(lambda: False)
         with pytest.raises(PeerLost):
             collective_backend.carry(group, [group], CPU, partial(add_up, group, numbers(me.rank)))
         group = me.enter()
@@ -84,7 +84,10 @@ def test_links_do_what_a_process_group_fails_to_do():
             def emit(self, event):
                 messages.append(event["message"])
 
-        group, collective_backend = me.enter(), CollectiveBackend(Collectives.GLOO, me.mesh, Recorder((Sink(),)))
+        group, collective_backend = (
+            me.enter(),
+            CollectiveBackend(Collectives.GLOO, me.communicator, Recorder((Sink(),))),
+        )
         for _ in range(3):
             steps(me, collective_backend, group, Collectives.GLOO)
 
@@ -120,7 +123,7 @@ def test_groups_that_do_not_end_are_told_and_a_new_one_forms_behind_them():
         events = []
         group = me.enter()
         collective_backend = CollectiveBackend(
-            Collectives.GLOO, me.mesh, Recorder((SimpleNamespace(emit=events.append),))
+            Collectives.GLOO, me.communicator, Recorder((SimpleNamespace(emit=events.append),))
         )
         release = threading.Event()
         stuck = threading.Thread(target=release.wait, daemon=True)
@@ -151,7 +154,7 @@ def test_an_ordered_operation_that_fails_on_one_member_interrupts_all(monkeypatc
 
     def body(me: Rank) -> None:
         group = me.enter()
-        collective_backend = CollectiveBackend(Collectives.GLOO, me.mesh, Recorder())
+        collective_backend = CollectiveBackend(Collectives.GLOO, me.communicator, Recorder())
         steps(me, collective_backend, group, Collectives.GLOO)
         rounds = group._sequence
         total = collective_backend.order(group, [group], CPU, partial(add_up, group, numbers(me.rank)))

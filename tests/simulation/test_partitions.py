@@ -158,7 +158,9 @@ def test_a_link_that_breaks_while_the_members_change_is_made_again(kind, seed):
     world.let_pass(10.0, lambda: world.checker.committed_max > 2)
     world.inflict(Fault(kind=kind, gap_s=0.0, which=seed, lasts_s=0.0))
     world.let_pass(seed * TIMEOUTS.reconnect_s / 3)
-    links = [link for worker in world.workers.values() if not worker.dead for link in worker.mesh.links.values()]
+    links = [
+        link for worker in world.workers.values() if not worker.dead for link in worker.communicator.links.values()
+    ]
     world.network.reset(world.engine.random.choice(links))
     step = world.checker.committed_max + 3
     world.let_pass(GO_ON_S, lambda: world.checker.committed_max >= step)

@@ -162,7 +162,7 @@ def _wait(is_ready: Callable[[], bool], member: Member | None = None) -> None:
             time.sleep(LOOK_S)
             continue
         with suppress(PeerLost):
-            member.mesh.poll(LOOK_S)
+            member.communicator.poll(LOOK_S)
 
 
 def _ignore_times() -> None:

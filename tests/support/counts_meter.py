@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 
 from elaswave.communicator import collectives, small_collectives
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import Inbox, Outbox, Receive
 from elaswave.core.member import Member
@@ -46,8 +46,8 @@ NOTES = _codes(small_collectives.exchange_notes, small_collectives._receive_note
 
 UNCOUNTED = NOTES | _codes(
     # by what has arrived so far
-    *(Mesh.wait, Mesh.poll, Mesh.edit, Mesh.await_links, Mesh.send_note, NodeClient.wait_view),
-    *(Inbox.post, Outbox.start, LayerTimes.note_message, Executor._work),
+    *(Communicator.wait, Communicator.poll, Communicator.edit, Communicator.await_links, Communicator.send_note),
+    *(Inbox.post, Outbox.start, LayerTimes.note_message, Executor._work, NodeClient.wait_view),
     # by how far another thread is
     *(Migration.progress, Migration.await_shard, Migration.finish, Recorder.emit),
     # by the clock
@@ -84,7 +84,7 @@ class Meter:
         self._counters = {
             Group.next_tag.__code__: self._count_round,
             small_collectives.exchange_notes.__code__: self._count_notes,
-            Mesh.send_note.__code__: self._count_single_note,
+            Communicator.send_note.__code__: self._count_single_note,
             Outbox.start.__code__: self._count_message,
             collectives.wait.__code__: self._count_wait,
             Member.reach.__code__: self._count_batch,

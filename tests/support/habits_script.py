@@ -47,7 +47,7 @@ def stop_at(count):
     deadline = time.monotonic() + 100
     while not (member.client.is_leaving or member.engine.loop.is_catching_up):
         assert time.monotonic() < deadline
-        member.mesh.poll(0.01)
+        member.communicator.poll(0.01)
 
 
 def write_result(weights, counts):

@@ -38,7 +38,7 @@ def die_once(step, place, rank=lambda: dist.get_rank()):
         if CASE.how == "notice":
             os.kill(os.getppid(), signal.SIGTERM)
             member = sys.modules["elaswave.integrations.interface.launched"].role.job.member
-            member.mesh.wait(lambda: member.client.is_leaving)
+            member.communicator.wait(lambda: member.client.is_leaving)
         else:
             sys.setprofile(lambda *_: next(calls, None) is None and os.kill(os.getpid(), signal.SIGKILL))
 

@@ -112,7 +112,7 @@ def stop_if(is_due, job=None):
         deadline = time.monotonic() + 100
         while not (member.client.is_leaving or member.engine.loop.is_catching_up):
             assert time.monotonic() < deadline
-            member.mesh.poll(0.01)
+            member.communicator.poll(0.01)
 
 
 def die_once_if(is_due):

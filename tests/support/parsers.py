@@ -110,7 +110,7 @@ class _Socket:
 
 
 class _Owner(Inbox):
-    """A worker's inbox with one message expected, as the mesh has it."""
+    """A worker's inbox with one message expected, as the communicator has it."""
 
     def __init__(self) -> None:
         import numpy as np

@@ -1,4 +1,4 @@
-"""Forked ranks with a mesh each: the parent hands out addresses and plays the coordinator over a socket pair."""
+"""Forked ranks with a communicator each: the parent hands out addresses and plays the coordinator."""
 
 import ctypes
 import json
@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from elaswave.base.allocation import retain_freed_memory
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Transport
 
@@ -35,7 +35,7 @@ class Rank:
 
     def __init__(self, rank: int, size: int, link: socket.socket, transport: str, timeout_s: float) -> None:
         self.rank, self.size, self._link = rank, size, link
-        self.mesh = Mesh(
+        self.communicator = Communicator(
             worker_id=worker_id(rank),
             host_id=HOSTS[transport](rank) if transport in HOSTS else "host",
             secret=SECRET,
@@ -46,8 +46,8 @@ class Rank:
         self._orders: list[dict] = []
         self._buffer = b""
         link.setblocking(False)
-        self.mesh.attach(link.fileno(), self._on_readable)
-        self.tell(address=self.mesh.address)
+        self.communicator.attach(link.fileno(), self._on_readable)
+        self.tell(address=self.communicator.address)
 
     def tell(self, **message: Any) -> None:
         """Send the parent a JSON line."""
@@ -62,19 +62,20 @@ class Rank:
         for line in lines:
             order = json.loads(line)
             self._orders.append(order)
-            self.mesh.interrupt(order["epoch"])
+            self.communicator.interrupt(order["epoch"])
 
     def enter(self) -> Group:
         """Wait for the parent's next view and enter the newest: one group `world` of all members."""
-        self.mesh._epoch_watch.epoch, before = 1 << 30, self.mesh.epoch  # no view interrupts the wait for a view
+        before = self.communicator.epoch
+        self.communicator._epoch_watch.epoch = 1 << 30  # no view interrupts the wait for a view
         try:
-            self.mesh.wait(lambda: bool(self._orders), 30)
+            self.communicator.wait(lambda: bool(self._orders), 30)
         finally:
-            self.mesh._epoch_watch.epoch = before
+            self.communicator._epoch_watch.epoch = before
         order = self._orders[-1]
         self._orders.clear()
-        self.mesh.edit(order["epoch"], order["addresses"], {"world": GroupSpec(tuple(order["members"]))})
-        return self.mesh.group("world")
+        self.communicator.edit(order["epoch"], order["addresses"], {"world": GroupSpec(tuple(order["members"]))})
+        return self.communicator.group("world")
 
 
 @dataclass
@@ -180,10 +181,10 @@ def _run(
     try:
         me = Rank(rank, size, link, transport, timeout_s)
         me.tell(result=body(me))
-        me.mesh.detach()
+        me.communicator.detach()
         link.setblocking(True)
         link.recv(1)  # stay until the parent has seen every result: peers may still read from this rank
-        me.mesh.close()
+        me.communicator.close()
     except BaseException:
         try:
             link.setblocking(True)

@@ -33,7 +33,7 @@ def await_members(job, size):
     while len(job.member.client.newest_view.members) < size:
         job.member.client.wait_view(job.member.client.newest_view.epoch, deadline)
     while len(loop.workers.ids) < job.member.world().size and not loop.admission.are_all_ready():
-        job.member.mesh.poll()
+        job.member.communicator.poll()
         assert not deadline.passed()
 
 
@@ -74,7 +74,7 @@ def stop_job(job, step):
     os.kill(os.getpid(), signal.SIGTERM)
     deadline = Deadline(60)
     while not job.member.client.is_leaving:
-        job.member.mesh.poll()
+        job.member.communicator.poll()
         assert not deadline.passed()
 
 

@@ -171,7 +171,9 @@ def reach(place):
         for snapshot in engine.shards.snapshots.held().values():
             snapshot.shards[snapshot.own_part][5] ^= 1
     if is_due(f"misses-{place}"):
-        job.member.mesh.wait(lambda: False, what=lambda: "a loss", needs=lambda: engine.loop.workers.group.peers)
+        job.member.communicator.wait(
+            lambda: False, what=lambda: "a loss", needs=lambda: engine.loop.workers.group.peers
+        )
     for variable in ("FAILS_IN_NCCL", "HANGS_IN_NCCL"):  # see `gloo_for_nccl`
         if is_due(f"{place}-{variable}"):
             Path(os.environ[variable]).touch()

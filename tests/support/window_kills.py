@@ -46,7 +46,7 @@ def reach(place):
         os.kill(os.getpid(), signal.SIGKILL)
     if engines and is_due(f"misses-{place}"):
         loop = engines[-1].loop
-        loop.member.mesh.wait(lambda: False, what=lambda: "a failure", needs=lambda: loop.workers.group.peers)
+        loop.member.communicator.wait(lambda: False, what=lambda: "a failure", needs=lambda: loop.workers.group.peers)
 
 
 def around(owner, method, before=lambda *_: None, behind=lambda *_: None):

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import AUTO, CPU
 from elaswave.base.internals import DEEPSPEED_INTERNALS
 from elaswave.base.patches import Patch
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.core.member import WORLD
 from elaswave.errors import ConfigError
@@ -166,7 +166,7 @@ IMPORTED_LATE = (  # modules that DeepSpeed imports only when it creates an engi
     "deepspeed.module_inject.auto_ep_layer",
     "deepspeed.runtime.zero.muon.muon_optimizer",
 )
-_mesh: Mesh | None = None
+_communicator: Communicator | None = None
 
 
 def import_deepspeed() -> Any:
@@ -213,12 +213,12 @@ def device_type_for(wanted: str) -> str:
     return chosen
 
 
-def connect(mesh: Mesh, rank: int, size: int, device: torch.device) -> None:
+def connect(communicator: Communicator, rank: int, size: int, device: torch.device) -> None:
     """Make the group of all members torch's default process group, and let DeepSpeed use it."""
-    global _mesh
+    global _communicator
     disconnect()
     deepspeed = import_deepspeed()
-    _mesh = mesh
+    _communicator = communicator
     if BACKEND not in dist.Backend.backend_list:
         dist.Backend.register_backend(
             BACKEND, _make_process_group, extended_api=True, devices=[*{CPU.type, device.type}]
@@ -251,10 +251,10 @@ def disconnect() -> None:
 
 def _make_process_group(options: Any, _: Any) -> AnyDeviceProcessGroup:
     """Make a process group when torch asks this backend for one: of all members, or of this worker alone."""
-    assert _mesh is not None
+    assert _communicator is not None
     size = options.group_size
-    num_members = _mesh.group(WORLD).size
+    num_members = _communicator.group(WORLD).size
     if size not in (1, num_members):
         why = f"DeepSpeed asks for a group of {size} of {num_members} ranks; only data parallelism is elastic here"
         raise ConfigError("--deepspeed", size, why)
-    return AnyDeviceProcessGroup(_mesh, WORLD if size == num_members else ALONE)
+    return AnyDeviceProcessGroup(_communicator, WORLD if size == num_members else ALONE)

@@ -139,7 +139,7 @@ class Training(Engine):
         share = self._known_batch.share(group.rank, group.size)
         step = self.member.step + 1
         for number in self.engine.offer_micro_batches(step, share, self._known_batch.num_micro_batches, group.size):
-            self.member.mesh.poll()
+            self.member.communicator.poll()
             self.member.part_fields = {"micro_batch": number}
             self.member.reach(StepPart.FORWARD)
             self._micro_batch_began_s = clock.monotonic()
@@ -165,7 +165,7 @@ class Training(Engine):
         member = self.member
         group = member.world()
         step = member.step + 1
-        member.mesh.poll()
+        member.communicator.poll()
         self.state.wait_for_copies()
         share = list(self._known_batch.share(group.rank, group.size))
         self._voted_epoch = member.entered_epoch
@@ -260,7 +260,7 @@ class Training(Engine):
                 traceback.clear_frames(interrupted.__traceback__)  # they hold on to the engine
             self.engine.drop_real()
             self.member.liveness.forget_step_times()  # the next steps may compile something
-            engine.connect(self.member.mesh, group.rank, group.size, self.member.device)
+            engine.connect(self.member.communicator, group.rank, group.size, self.member.device)
             self._build_engine()
             self._restore_state()
         with self.member.phase(Phase.RESUME, times):

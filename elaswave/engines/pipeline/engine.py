@@ -234,13 +234,13 @@ class LayersEngine(Engine):
             bucket = plan.buckets[number]
             if member.index in bucket.members:
                 has_all_members = len(bucket.members) == len(plan.worker_ids)
-                group = member.world() if has_all_members else member.mesh.group(bucket_group(number))
+                group = member.world() if has_all_members else member.communicator.group(bucket_group(number))
                 buckets.append((number, bucket.units, group))
         return buckets
 
     def poll(self) -> None:
         """Make progress on messages and background transfers, and detect failed members; called between operations."""
-        self.member.mesh.poll()
+        self.member.communicator.poll()
         self.migration.progress()
         self.shards.pool.progress()
         self.saver.poll_arrival()
@@ -390,7 +390,7 @@ class LayersEngine(Engine):
 
     def _await_device_state(self) -> None:
         """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
-        wait = self.member.mesh.await_device
+        wait = self.member.communicator.await_device
         self.saver.await_arrival(wait)
         self.stage.weights.await_arrival(wait)
         for shards in self.state.kept_shards():

@@ -183,7 +183,7 @@ class Evaluation:
             targets = source.batch(ids)[1]
             output = output if isinstance(output, Mapping) else as_argument(as_tuple(output))
             loss, count = stage.loss.sum_and_count(output, targets)
-            loss, correct, classified = member.mesh.read([loss, *count_correct(output, targets)])
+            loss, correct, classified = member.communicator.read([loss, *count_correct(output, targets)])
             row.copy_(row.new_tensor([loss.item(), count.weight, correct.item(), classified.item()]))
         self._engine.poll()
 
@@ -192,7 +192,7 @@ class Evaluation:
         world = self._member.world()
         peer = task.legs[edge + 1].member
         tag = message_tag(task.micro_batch, edge, back=False)
-        tensors = self._member.mesh.read([tensor.detach() for tensor in as_tuple(output)])
+        tensors = self._member.communicator.read([tensor.detach() for tensor in as_tuple(output)])
         self._await_receipts(tick_of(task, edge))
         receipt = world.irecv(torch.empty(1), peer, message_tag(task.micro_batch, edge, back=True))
         sends = [world.isend(encode_header(tensors), peer, tag), world.isend(pack(tensors), peer, tag + 1)]

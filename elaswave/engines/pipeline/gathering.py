@@ -119,7 +119,7 @@ def _gather_on_host(
             and isinstance(optimizer, DeviceOptimizer)
             and (arrived := optimizer.arrival(state, own_part[-1][1]))
         ):
-            engine.member.mesh.await_device(arrived)
+            engine.member.communicator.await_device(arrived)
         collective_backend.all_gather(select_ranges(master, own_part).to(weights.dtype), weights.flat(key), block)
         next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
         first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))

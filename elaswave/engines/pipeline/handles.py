@@ -166,7 +166,7 @@ class ModelHandle:
         expected = self._engine.state.weight_digests
         if not expected:
             return False
-        return not self.stage.weights.damaged_units(member.step, expected, Digests(member.mesh.read))
+        return not self.stage.weights.damaged_units(member.step, expected, Digests(member.communicator.read))
 
     def hand_back(self) -> None:
         """Copy the weights of the last step to the script's modules and this handle; every member must call it."""

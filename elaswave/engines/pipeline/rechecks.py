@@ -238,7 +238,7 @@ class LayersRechecks:
                 for unit in key:
                     span = gradients.buckets.of_unit(unit)
                     by_unit[str(unit)] = accumulator.source[span.start : span.stop]
-            return digest_of_all(by_unit, self._member.mesh.read)
+            return digest_of_all(by_unit, self._member.communicator.read)
         finally:
             stage.drop_passes()
             engine.open_step.begin(stage)
@@ -260,7 +260,7 @@ class LayersRechecks:
         The audit's workers are all members.
         """
         is_audited = self._audits_sums and self.referee.share > 0
-        return SumAudit(self._member.size, self._member.mesh.read) if is_audited else None
+        return SumAudit(self._member.size, self._member.communicator.read) if is_audited else None
 
     def rejects_sums(self, audit: SumAudit | None) -> bool:
         """Compare the members' digests of a gradient reduction, and return whether it was wrong and must be redone.

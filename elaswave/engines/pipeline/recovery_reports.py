@@ -308,7 +308,7 @@ def discard_damaged_weights(engine: "LayersEngine", version: int, weight_digests
     Everything computed with damaged weights is wrong, and in a pipeline also what other members computed from it.
     """
     weights = engine.stage.weights
-    wrong = weights.damaged_units(version, weight_digests, Digests(engine.member.mesh.read))
+    wrong = weights.damaged_units(version, weight_digests, Digests(engine.member.communicator.read))
     weights.invalidate(wrong)
     for unit in wrong:
         names = ", ".join(parameter.name for parameter in engine.stage.layers.table.of_unit(unit)[:1])

@@ -218,7 +218,7 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
             gradient, audit = carry()
     engine.migration.finish()
     engine.shards.pool.finish()
-    engine.saver.await_arrival(engine.member.mesh.await_device)
+    engine.saver.await_arrival(engine.member.communicator.await_device)
     with engine.member.part(StepPart.VOTE):
         vote = _vote(engine, gradient)
         if vote.damaged_copies:
@@ -350,14 +350,14 @@ def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
     shards = engine.shards
     stage = engine.stage
     gradients = stage.gradients
-    digests = Digests(member.mesh.read)
+    digests = Digests(member.communicator.read)
     units = stage.weights.start_digests(member.step, digests) if member.config.snapshot.verify_weights else []
     squares = square_sums(gradient, shards.layout.ranges(shards.index))
     if gradients.arriving_losses:  # an attempt was interrupted before it read these losses
         member.await_device()
         stage.read_arriving_losses(member.step + 1)
     pending = [*gradients.pending_reads(), *digests.pending_reads()]  # a single wait for the device
-    (squares,) = finish_reads(pending, member.mesh.read, squares)
+    (squares,) = finish_reads(pending, member.communicator.read, squares)
     return Ballot(
         losses=gradients.losses,
         counts=gradients.counts,

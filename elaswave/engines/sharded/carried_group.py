@@ -88,7 +88,7 @@ class CarriedGroup:
 
         NCCL connects two workers at their first message, and can't hear of a failure meanwhile.
         """
-        (on_host,) = self._group.mesh.read([x])
+        (on_host,) = self._group.communicator.read([x])
         self._group.send(on_host, dst, tag)
 
     def recv(self, x: torch.Tensor, src: int, tag: int) -> None:

@@ -58,7 +58,7 @@ class Collectives(EnginePart):
         engine = self._engine
         engine.swap.has_communicated |= not self._loop.status.is_computing
         has_all = engine.grid.stride(axes)[0] == engine.grid.size
-        return self._loop.workers.group if has_all else self._member.mesh.group(axes)
+        return self._loop.workers.group if has_all else self._member.communicator.group(axes)
 
     def carried_groups(self) -> list[Group]:
         """Return the groups of workers for which the collective backend, such as NCCL, needs a communicator."""

@@ -60,7 +60,7 @@ class Commit(SnapshotPart):
         loop.ranks.sharded.capture_behind(step)  # the script's variables that differ between ranks
         began_s = self._member.recorder.clock.monotonic()
         if self._member.device == CPU:  # look for a failure now, as the slow copy comes before the next message
-            self._member.mesh.poll()
+            self._member.communicator.poll()
         self.snapshot(f"has ended step {step.number}", may_travel=may_travel)
         took_s = self._member.recorder.clock.monotonic() - began_s
         loop.reports.snapshot_fields = {"snapshot_s": took_s, "snapshot_bytes": self._snapshots.memory.num_bytes}
@@ -75,7 +75,7 @@ class Commit(SnapshotPart):
         """
         self._engine.unsharded_weights.before_commit()
         is_compared = self._loop.compares_weights(self._member.step)
-        weights = self._engine.kept.start_digest(self._member.mesh.read) if is_compared else None
+        weights = self._engine.kept.start_digest(self._member.communicator.read) if is_compared else None
         self._copy_state(activity, weights, may_travel=may_travel)
 
     def _copy_state(
@@ -87,7 +87,7 @@ class Commit(SnapshotPart):
         `may_travel`: the script may go on before the copies have arrived, see `ahead`.
         """
         shards = self._shards
-        frozen_digests = shards.frozen_weights.start_digests(shards.frozen, self._member.mesh.read)
+        frozen_digests = shards.frozen_weights.start_digests(shards.frozen, self._member.communicator.read)
         digests = _StepDigests(weights or Digests(), frozen_digests)
         try:
             self._copy(shards.frozen, activity, digests, may_travel=may_travel and not shards.committed().is_interim)
@@ -105,7 +105,7 @@ class Commit(SnapshotPart):
         """
         engine = self._engine
         snapshots = self._snapshots
-        read = self._member.mesh.read
+        read = self._member.communicator.read
         state = self._shards.split(frozen, engine.grid)
         # The "cut" numbers the snapshots of one step, so it goes up if this step has one already.
         last_step, last_cut = self._shards.committed().key

@@ -74,7 +74,7 @@ class FirstRound(EnginePart):
         sums = engine.gradients.sharded_sums
         assert sums is not None
         engine.confirm_results()
-        sum_digests = sorted(sums.start_digests(engine.member.mesh.read).results().items())
+        sum_digests = sorted(sums.start_digests(engine.member.communicator.read).results().items())
         # Digests are linear, so errors in two shards or parameters could cancel in a plain sum.
         own_digest = combine([hash((engine.kept.rank, engine.batch_weight() or 0.0, *sums.touched, *sum_digests))])
         reports = self._loop.workers.exchange("has computed its first batch", sums=digest_sums([own_digest]))

@@ -142,7 +142,7 @@ class ShardedGradients(Gradients):
         """Digest the sums of the determinism check's first computation of a batch, and clear them for the second."""
         super().remember_first_computation()
         assert self.sharded_sums is not None
-        self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
+        self._compared = [self.sharded_sums.start_digests(self._engine.member.communicator.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
     def compare_computations(self, *, defers: bool = False) -> None:
@@ -152,7 +152,7 @@ class ShardedGradients(Gradients):
         """
         assert self.sharded_sums is not None
         if len(self._compared) == 1:
-            self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
+            self._compared.append(self.sharded_sums.start_digests(self._engine.member.communicator.read))
         super().compare_computations(defers=defers)
 
     def pending_reads(self) -> list[PendingRead]:

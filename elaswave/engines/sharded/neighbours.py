@@ -83,7 +83,7 @@ class Neighbours:
 
         `parameters`: by rank of their owner, then by number. `wrong_steppers` compares the digests of all workers.
         """
-        digests = Digests(self._engine.member.mesh.read)
+        digests = Digests(self._engine.member.communicator.read)
         self._verified.append(([*parameters], digests))
         for owner, its_parameters in parameters.items():
             add_digest(digests, (owner, "inputs"), optimizer, its_parameters, with_gradients=True)

@@ -236,7 +236,7 @@ class Snapshots:
         Usually the vote after the next step's batches does this waiting.
         """
         assert self.transit is not None
-        finish_reads(self.transit.pending_reads(), self._engine.member.mesh.read)
+        finish_reads(self.transit.pending_reads(), self._engine.member.communicator.read)
         self._engine.confirm_results()
         return self.note_arrival()
 

@@ -32,7 +32,7 @@ def make_default_group(engine: "ShardedEngine") -> None:
     rank, size = (int(launched(name)) for name in ("RANK", "WORLD_SIZE"))
     if loop.workers.has_state:  # a later training is sharded over the survivors of the last one
         with suppress(PeerLost):
-            member.mesh.poll()
+            member.communicator.poll()
         alive = [*filter(member.client.newest_view.member, loop.workers.ids)]
         rank, size = alive.index(loop.workers.own_id), len(alive)
     make_group(JobGroup(engine, rank, size))

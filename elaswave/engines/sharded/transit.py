@@ -97,7 +97,7 @@ class Transit:
         self._pieces = pieces
         self._holders = holders
         self._copies = copies
-        self._digests = Digests(engine.member.mesh.read) if is_checked else None
+        self._digests = Digests(engine.member.communicator.read) if is_checked else None
         self._device = engine.member.device
         self._computing_stream = torch.accelerator.current_stream()
         largest_bytes = largest_shard(snapshot.leaves, snapshot.grid.num_parts)

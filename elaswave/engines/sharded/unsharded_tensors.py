@@ -121,7 +121,7 @@ class UnshardedTensors:
         def own_numbers() -> list[list[float]]:
             shards_by_group = [self._local_values(group) for group in groups]
             all_shards = [*chain(*shards_by_group)]
-            (on_host,) = engine.member.mesh.read([by_row(all_shards) if all_shards else torch.empty(0)])
+            (on_host,) = engine.member.communicator.read([by_row(all_shards) if all_shards else torch.empty(0)])
             sizes = [sum([shard.shape[0] for shard in tensors]) for tensors in shards_by_group]
             return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
 

@@ -79,9 +79,9 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
         }
     )
     check_folder(config, current_run_folder())  # raises its errors before anything is connected
-    client, mesh = connect(config)
+    client, communicator = connect(config)
     recorder = session.open_recorder(config)
-    member = Member(config, client, mesh, recorder, open_probe(recorder))
+    member = Member(config, client, communicator, recorder, open_probe(recorder))
     training = Training(member, deepspeed_settings, build)
     member.engine = training
     return Job(training)

@@ -489,7 +489,7 @@ def check_none_has_failed() -> None:
     if membership is None or not membership.has_state:
         return
     with suppress(PeerLost):
-        membership.mesh.poll()
+        membership.communicator.poll()
     if membership.gone().difference(membership.client.newest_view.departed):
         raise ConfigError("an evaluation", "incomplete", LACKS_SHARE)
 

@@ -58,7 +58,7 @@ def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.T
         """Return the row at which a rank's shard begins, counted from the first row of this member's."""
         return min(rank * shard_rows, len(tensor)) - group.rank * shard_rows
 
-    (on_host,) = group.mesh.read([own_shard.to(dtype).contiguous()])
+    (on_host,) = group.communicator.read([own_shard.to(dtype).contiguous()])
     end = max((ranks.stop for ranks in position.subtrees), default=group.rank + 1)
     rows = on_host.new_empty(row_of(end), *tensor.shape[1:]) if whole is None else whole
     rows[: len(on_host)] = on_host

@@ -208,7 +208,7 @@ class Twins:
 def _over_links(device: torch.device, size: int) -> dict[str, float]:
     """Time a reduction of device sums on the host, as the built-in transport does it, and its overlap with copies."""
     with ew.join(config_for(small=True, steps=1)) as job:
-        staging = device_group.HostStaging(device, job.member.mesh)
+        staging = device_group.HostStaging(device, job.member.communicator)
         twins = Twins()
         sums = torch.ones(size, dtype=torch.int64, device=device)
         group = device_group.DeviceGroup(cast(Group, twins), staging)

@@ -16,7 +16,7 @@ from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, lost_between
 from elaswave.cli.arguments import int_at_least
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import GroupSpec
 from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
@@ -267,7 +267,9 @@ class Worker:
         deadline = Deadline(FREED_TIMEOUT_S)
         self.client = client = NodeClient.connect(deadline=deadline)
         secret = job_secret(RUN_ID)
-        self.mesh = Mesh(worker_id=client.worker_id, host_id=client.host_id, secret=secret, timeout_s=FREED_TIMEOUT_S)
+        self.mesh = Communicator(
+            worker_id=client.worker_id, host_id=client.host_id, secret=secret, timeout_s=FREED_TIMEOUT_S
+        )
         self.applied: View | None = None
         client.on_view = self._on_view
         view = client.join(address=self.mesh.address, config_digest="bench", versions={}, deadline=deadline)

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import GroupSpec
 from elaswave.config import Transport
 from elaswave.errors import BenchError
@@ -233,14 +233,14 @@ def worker_id(rank: int) -> str:
     return f"{rank:012x}"
 
 
-def mesh(me: Rank, transport: Transport) -> Mesh:
+def mesh(me: Rank, transport: Transport) -> Communicator:
     """Create this rank's end of a communicator between forked ranks."""
-    return Mesh(
+    return Communicator(
         worker_id=worker_id(me.rank), host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S
     )
 
 
-def world(me: Rank, transport: Transport) -> Mesh:
+def world(me: Rank, transport: Transport) -> Communicator:
     """Create this rank's end of a communicator with one group of all ranks, named `world`."""
     links = mesh(me, transport)
     ids = tuple(map(worker_id, range(me.size)))

@@ -107,7 +107,7 @@ class MirroredGroup(Group):
         return False
 
 
-class MirroredMesh(dynamic.Mesh):
+class MirroredMesh(dynamic.Communicator):
     """A mesh that opens no connections, and records its waits for the device."""
 
     def request_link(self, peer: str) -> None:
@@ -202,7 +202,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     replace(foreign_launcher, "refuse_separate_copies", lambda: None)  # this process stands for all
     replace(device, "choose", lambda *_: DEVICE)
     replace(dynamic, "Group", MirroredGroup)
-    replace(joining, "Mesh", MirroredMesh)
+    replace(joining, "Communicator", MirroredMesh)
     replace(joining, "SoloClient", _client_of(setup))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))

@@ -82,7 +82,7 @@ class LoopEngine(Engine):
     def note_view(self, view: View) -> None:
         """Interrupt a new worker's wait for the state if this new view says that the job has finished."""
         if view.finished and not self.loop.workers.has_state:
-            self.member.mesh.interrupt(view.epoch)  # stop waiting for a state that no member will send
+            self.member.communicator.interrupt(view.epoch)  # stop waiting for a state that no member will send
 
     def release(self) -> None:
         """Raise Dismissed if the job has ended. Nothing needs to be interrupted in a loop."""

@@ -81,7 +81,7 @@ class Newcomer:
         self._print_progress(now_s)
         member.liveness.note_point(0, StepPart.SNAPSHOT)
         if self._loop.replay.is_resuming:  # the others may be through with the same steps, and wait
-            member.mesh.announce_progress()
+            member.communicator.announce_progress()
             self._loop.member.restart.follow_others()
         step = member.step
         self._loop.move_to(0)
@@ -120,14 +120,14 @@ class Newcomer:
         member = self.member
 
         def let_go() -> None:
-            member.mesh.close()
+            member.communicator.close()
             client.close_in_fork()
 
         if not understudy.leave_copy(_prepare_fork, let_go):
             return False
         client.reconnect(Deadline(member.config.elasticity.wait_for_workers_s))
-        member.mesh.open(client.worker_id)
-        member.mesh.attach(client.fileno(), client.on_readable)
+        member.communicator.open(client.worker_id)
+        member.communicator.attach(client.fileno(), client.on_readable)
         member.recorder.identity.update(worker_id=client.worker_id, pid=os.getpid())
         return True
 

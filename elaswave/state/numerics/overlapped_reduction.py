@@ -73,7 +73,7 @@ class OverlappedReduction:
     """The reduction of one step's gradients, bucket by bucket, while backward still runs.
 
     Args:
-        workers: the group that reduces; its mesh tells whether members are still the same.
+        workers: the group that reduces; its communicator tells whether members are still the same.
         buckets: the ranges of parameters that are reduced together; see `buckets_of`.
         divisor: the divisor of all means.
         weigh: returns a gradient, times a weight, as it is reduced.
@@ -102,7 +102,7 @@ class OverlappedReduction:
         self._buckets = buckets
         self._weigh = weigh
         self._reduce_bucket = reduce_bucket
-        self._mesh_edits = workers.mesh.edit_count
+        self._communicator_edits = workers.communicator.edit_count
         self._parameters: Sequence[nn.Parameter] = ()
         self._hooks = list[RemovableHandle]()
         self._missing_gradients = list[set[int]]()  # by bucket
@@ -126,7 +126,7 @@ class OverlappedReduction:
     @property
     def has_other_members(self) -> bool:
         """Whether the members have changed since the reduction was made, so that there will be no results."""
-        return self.workers.mesh.edit_count != self._mesh_edits
+        return self.workers.communicator.edit_count != self._communicator_edits
 
     # -- while the script computes -------------------------------------------------------------------------------
 
@@ -240,15 +240,15 @@ class OverlappedReduction:
 
     def results(self) -> dict[range, list[torch.Tensor]]:
         """Wait for the results of all buckets, and return them; on a device, the current stream waits, not the host."""
-        mesh = self.workers.mesh
+        communicator = self.workers.communicator
         thread = self._thread
         if self._stream is not None:
             torch.accelerator.current_stream().wait_stream(self._stream)
         if thread is not None:
             thread.join(POLL_S)
-            mesh.wait(lambda: not thread.is_alive(), what=lambda: "the all-reduce of gradients", poll_s=POLL_S)
+            communicator.wait(lambda: not thread.is_alive(), what=lambda: "the all-reduce of gradients", poll_s=POLL_S)
         if isinstance(self._error, PeerLost):  # a worker has ended; the wait raises once a view says so
-            mesh.wait(lambda: False, what=lambda: "a view without a worker that has ended")
+            communicator.wait(lambda: False, what=lambda: "a view without a worker that has ended")
         if self._error is not None:
             raise self._error
         return self._results

@@ -316,7 +316,7 @@ class Pool:
             transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        return self._group.mesh.read(tensors)
+        return self._group.communicator.read(tensors)
 
     def _begin(self, transfer: CopyTransfer, num_bytes: int) -> None:
         """Make this the transfer under way, and count its bytes; raise ValueError if the last one isn't finished."""
@@ -350,7 +350,7 @@ class Pool:
                 transfer.exchange.confirm()
                 transfer.receives = dict.fromkeys(transfer.receives)  # nothing is missing
             if transfer.payload is not None and transfer.arrived is not None:
-                self._group.mesh.await_device(transfer.arrived)
+                self._group.communicator.await_device(transfer.arrived)
             self.progress()
             self.await_messages()
         finally:

@@ -18,12 +18,12 @@ class Arrival:
     """A message that is to come from a member."""
 
     def __init__(self, worker: SimWorker, peer: str, what: str, target: torch.Tensor) -> None:
-        self.peer, self._mesh, self._what, self._target = peer, worker.mesh, what, target
+        self.peer, self._communicator, self._what, self._target = peer, worker.communicator, what, target
 
     @property
     def done(self) -> bool:
         """It is here."""
-        row = self._mesh.received(self._what).get(self.peer)
+        row = self._communicator.received(self._what).get(self.peer)
         if row is not None:
             self._target.copy_(torch.tensor(row))
         return row is not None
@@ -38,14 +38,14 @@ class SimGroup:
     def __init__(self, worker: SimWorker, epoch: int, members: tuple[str, ...]) -> None:
         self._worker, self.epoch, self.members = worker, epoch, members
         self.rank, self.size = members.index(worker.worker_id), len(members)
-        self.mesh = worker.mesh
+        self.communicator = worker.communicator
         self.neighbour_ranks = [peer for peer in range(self.size) if peer != self.rank]
 
     def tell(self, what: str, row: Any = None) -> dict[str, Any]:
         """Tell all members something and hear the same of all."""
-        done, needs, key = self.mesh.tell(what, row)
+        done, needs, key = self.communicator.tell(what, row)
         self._worker.wait(Wait(done, needs, what))
-        told = self.mesh.rounds.pop(key)
+        told = self.communicator.rounds.pop(key)
         assert {said for said, _ in told.values()} == {what}, f"members are at different points: {told}"
         return {peer: told[peer][1] for peer in self.members}
 
@@ -59,7 +59,7 @@ class SimGroup:
 
     def isend(self, x: torch.Tensor, peer: int, tag: int) -> None:
         """As `Group.isend`; nobody needs to wait for it."""
-        self.mesh.ship(self.members[peer], f"message {tag}", x.tolist())
+        self.communicator.ship(self.members[peer], f"message {tag}", x.tolist())
 
     def irecv(self, x: torch.Tensor, peer: int, tag: int) -> Arrival:
         """As `Group.irecv`."""

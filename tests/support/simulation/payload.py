@@ -80,9 +80,9 @@ def member_of(worker: SimWorker) -> Member:
     """A worker as the production code knows it."""
     world: Any = worker.world
     agent: Any = worker.agent
-    mesh: Any = worker.mesh
+    communicator: Any = worker.communicator
     config = config_of(world.steps, world.timeouts.wait_for_workers_s, resumes=world.scenario.resumes)
-    member = Member(config, agent, mesh, Recorder(clock=Clock(worker)))
+    member = Member(config, agent, communicator, Recorder(clock=Clock(worker)))
     marker: Any = Marker(world)
     member.run_folder, member.identity = marker, {}
     member.ownership = Ownership(agent, "simulated")  # of no folder: a lease has real files, threads and time
@@ -128,7 +128,12 @@ class Arithmetic(Engine):
     """The training of one worker."""
 
     def __init__(self, worker: SimWorker) -> None:
-        self._worker, self._member, self._mesh, self._state = worker, worker.member, worker.mesh, State()
+        self._worker, self._member, self._communicator, self._state = (
+            worker,
+            worker.member,
+            worker.communicator,
+            State(),
+        )
 
     @property
     def _held(self) -> Held:
@@ -136,7 +141,7 @@ class Arithmetic(Engine):
         return self._state.held
 
     def _tell(self, what: str, row: Any = None) -> dict[str, Any]:
-        return self._mesh.group("world").tell(what, row)
+        return self._communicator.group("world").tell(what, row)
 
     # -- a step ------------------------------------------------------------------------------------------------
 
@@ -179,10 +184,10 @@ class Arithmetic(Engine):
         held = self._held
         held.begin_copies(version)
         for member in held.holders[held.index]:
-            self._mesh.ship(self._mesh.members[member], f"copy {version}")
+            self._communicator.ship(self._communicator.members[member], f"copy {version}")
 
     def _copied(self, shard: int) -> bool:
-        return self._mesh.members[shard] in self._mesh.received(f"copy {self._held.coming}")
+        return self._communicator.members[shard] in self._communicator.received(f"copy {self._held.coming}")
 
     def wait_for_copies(self) -> None:
         """All copies are here."""
@@ -192,7 +197,7 @@ class Arithmetic(Engine):
         self._worker.wait(
             Wait(
                 lambda: all(self._copied(shard) for shard in held.kept),
-                lambda: [self._mesh.members[shard] for shard in held.kept if not self._copied(shard)],
+                lambda: [self._communicator.members[shard] for shard in held.kept if not self._copied(shard)],
                 f"copies of {held.coming}",
             )
         )
@@ -259,10 +264,10 @@ class Arithmetic(Engine):
     def _migrate(self, decision: RestorePlan, new: Held) -> list[str]:
         """Send what is served here; returns what is to come, each with its server's name at the end."""
         old, me = len(decision.servers), self._worker.worker_id
-        for index, member in enumerate(self._mesh.members):
+        for index, member in enumerate(self._communicator.members):
             for shard in pieces(old, new.num_shards, index):
                 if decision.servers[shard] == me:
-                    self._mesh.ship(member, f"shard {new.number} {shard} {me}")
+                    self._communicator.ship(member, f"shard {new.number} {shard} {me}")
         wanted = pieces(old, new.num_shards, new.index)
         return [f"shard {new.number} {shard} {decision.servers[shard]}" for shard in wanted]
 
@@ -273,7 +278,7 @@ class Arithmetic(Engine):
             return
 
         def missing() -> list[str]:
-            return [what for what in state.sources if not self._mesh.received(what)]
+            return [what for what in state.sources if not self._communicator.received(what)]
 
         self._worker.wait(
             Wait(lambda: not missing(), lambda: [what.split()[-1] for what in missing()], "the own shard")

@@ -13,7 +13,7 @@ class Sleep:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Block in the mesh until `done()`; `needs` tells who is still to be heard."""
+    """Block in the communicator until `done()`; `needs` tells who is still to be heard."""
 
     done: Callable[[], bool]
     needs: Callable[[], Iterable[str]]

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from greenlet import getcurrent, greenlet
 from support.simulation.agent import SimAgent
+from support.simulation.communicator import SimCommunicator
 from support.simulation.engine import Process
-from support.simulation.mesh import SimMesh
 from support.simulation.payload import live, member_of
 from support.simulation.requests import Request, Sleep, Wait, WaitControl
 
@@ -46,7 +46,7 @@ class SimWorker(Process):
         super().__init__(world.engine)
         self.world, self.node, self.local_rank, self.spare = world, node, local_rank, local_rank is None
         self.worker_id, self.pid = world.new_id(), world.new_pid()
-        self.agent, self.mesh = SimAgent(self), SimMesh(self)
+        self.agent, self.communicator = SimAgent(self), SimCommunicator(self)
         self.member = member_of(self)
         self.error: ElasWaveError | None = None
         self.control_in: deque[Message] = deque()
@@ -108,7 +108,7 @@ class SimWorker(Process):
         if isinstance(self._request, Wait | WaitControl):
             self._look()
 
-    def mesh_event(self, event: Callable[[], None]) -> None:
+    def communicator_event(self, event: Callable[[], None]) -> None:
         """Something happens at a link; it is noticed when the process looks."""
         self.mesh_in.append(event)
         if isinstance(self._request, Wait):
@@ -123,9 +123,9 @@ class SimWorker(Process):
             raise core.stop_error
 
     def look_up(self) -> None:
-        """As `Mesh.poll`: between two operations."""
+        """As `Communicator.poll`: between two operations."""
         self._progress()
-        patience = self.mesh.patience
+        patience = self.communicator.patience
         if patience.interrupted_by_epoch > patience.epoch:
             raise PeerLost(patience.interrupted_by_epoch)
 
@@ -197,7 +197,7 @@ class SimWorker(Process):
             return True
         now = self.now()
         if isinstance(request, Wait):
-            newer = self.mesh.patience.epoch_to_await(now, self.mesh.newest_peer_epoch, request.needs)
+            newer = self.communicator.patience.epoch_to_await(now, self.communicator.newest_peer_epoch, request.needs)
             if newer is not None:
                 raise PeerLost(newer)
         limit_s = COLLECTIVE_TIMEOUT_S if isinstance(request, Wait) else request.timeout_s
@@ -209,7 +209,7 @@ class SimWorker(Process):
         """As the end of `with job`: hang up, say goodbye, end."""
         self.error, this_worker.has_finished = error, False  # all workers are in this process
         self.world.checker.left(self, error)
-        self.mesh.close()
+        self.communicator.close()
         self.say(Bye())
         self.die(EXIT_S, Evidence.EXIT)
 

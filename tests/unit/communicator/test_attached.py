@@ -5,46 +5,46 @@ from unittest import mock
 
 import pytest
 
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.errors import LaunchError
 
 
 @pytest.fixture
 def told():
-    """A mesh whose control channel has said once that the job has failed, and the function that reads it."""
-    mesh = Mesh(worker_id="a", host_id="here", secret=b"s" * 32)
+    """A communicator whose control channel has said once that the job has failed, and the function that reads it."""
+    communicator = Communicator(worker_id="a", host_id="here", secret=b"s" * 32)
     control, node = socket.socketpair()
     control.setblocking(False)
     read = mock.Mock(side_effect=LaunchError("the job has failed"))
-    mesh.attach(control.fileno(), read)
+    communicator.attach(control.fileno(), read)
     node.send(b"!")
     with pytest.raises(LaunchError):
-        mesh.poll(60)
+        communicator.poll(60)
     control.recv(1)
-    yield mesh, read
-    mesh.close()
+    yield communicator, read
+    communicator.close()
     control.close()
     node.close()
 
 
 def test_every_later_wait_raises_it_again(told):
-    mesh, _ = told
-    for wait in 2 * (mesh.poll, lambda: mesh.wait(lambda: False, timeout_s=5)):
+    communicator, _ = told
+    for wait in 2 * (communicator.poll, lambda: communicator.wait(lambda: False, timeout_s=5)):
         with pytest.raises(LaunchError):
             wait()
 
 
 def test_the_worker_still_waits_for_its_device_so_that_it_can_save(told):
-    mesh, _ = told
+    communicator, _ = told
     done = mock.Mock(side_effect=[False, True])
-    with mock.patch.object(mesh, "watch_device", return_value=done):
-        mesh.await_device(mock.Mock(query=lambda: False))
+    with mock.patch.object(communicator, "watch_device", return_value=done):
+        communicator.await_device(mock.Mock(query=lambda: False))
     assert done.call_count == 2
 
 
 def test_an_error_that_has_passed_is_not_asked_for_again(told):
-    mesh, read = told
+    communicator, read = told
     read.side_effect = None
-    mesh.poll()
-    mesh.poll()
+    communicator.poll()
+    communicator.poll()
     assert read.call_count == 2

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from elaswave.communicator import dynamic as module
-from elaswave.communicator.dynamic import BUSY_S, Mesh
+from elaswave.communicator.dynamic import BUSY_S, Communicator
 from elaswave.errors import DeadlineExceeded
 
 POLLS = 8
@@ -37,12 +37,15 @@ def test_a_long_wait_polls_only_at_its_start_and_with_a_core_for_each_worker(
 ):
     machine = Machine()
     hosts = ["here"] * here + ["elsewhere"] * elsewhere
-    with closing(Mesh(worker_id="0", host_id="here", secret=b"s" * 32)) as mesh, monkeypatch.context() as patch:
+    with (
+        closing(Communicator(worker_id="0", host_id="here", secret=b"s" * 32)) as communicator,
+        monkeypatch.context() as patch,
+    ):
         patch.setattr(module, "SYSTEM", machine)
-        patch.setattr(mesh, "_epoll", machine)
+        patch.setattr(communicator, "_epoll", machine)
         patch.setattr(os, "sched_yield", machine.sched_yield)
         patch.setattr(os, "sched_getaffinity", lambda _: set(range(cores)))
-        mesh.edit(1, {str(number): {"host_id": host} for number, host in enumerate(hosts)}, {})
+        communicator.edit(1, {str(number): {"host_id": host} for number, host in enumerate(hosts)}, {})
         with pytest.raises(DeadlineExceeded):
-            mesh.wait(lambda: False, timeout_s=8)
+            communicator.wait(lambda: False, timeout_s=8)
     assert machine.yields == polls

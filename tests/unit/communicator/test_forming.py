@@ -44,8 +44,10 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
         "serial": lambda _: "",
     }.items():
         monkeypatch.setattr(collective_backend, name, value)
-    mesh = SimpleNamespace(edit_count=0, address={})
-    backends = {member: collective_backend.CollectiveBackend(Collectives.NCCL, mesh, Recorder()) for member in named}
+    communicator = SimpleNamespace(edit_count=0, address={})
+    backends = {
+        member: collective_backend.CollectiveBackend(Collectives.NCCL, communicator, Recorder()) for member in named
+    }
     with ThreadPoolExecutor(4) as pool:
         for expected in (["ab", "ab", "cd", "cd"], ["ac", "ac", "bd", "bd"], ["abcd"] * 4):
             assert [*pool.map(prepare, named)] == [False] * 4

@@ -4,7 +4,7 @@ import threading
 from contextlib import closing
 from types import SimpleNamespace
 
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.guard import Guard
 
 
@@ -16,9 +16,9 @@ def test_a_failure_that_only_the_node_knows_of_ends_the_group():
         asked.append(epoch)
         return len(asked) == 3
 
-    with closing(Mesh(worker_id="a", host_id="here", secret=b"s" * 32)) as mesh:
-        mesh.edit(7, {}, {})
-        mesh.is_interrupted_since = is_interrupted_since
-        Guard(SimpleNamespace(ended=ended, end=ended.set), mesh, predecessor="b").start()
+    with closing(Communicator(worker_id="a", host_id="here", secret=b"s" * 32)) as communicator:
+        communicator.edit(7, {}, {})
+        communicator.is_interrupted_since = is_interrupted_since
+        Guard(SimpleNamespace(ended=ended, end=ended.set), communicator, predecessor="b").start()
         assert ended.wait(60)
     assert asked == [7, 7, 7]

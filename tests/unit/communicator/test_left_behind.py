@@ -6,17 +6,17 @@ import pytest
 from support.set_clock import SetClock
 
 from elaswave.communicator import dynamic as module
-from elaswave.communicator.dynamic import LEFT_BEHIND_S, Mesh
+from elaswave.communicator.dynamic import LEFT_BEHIND_S, Communicator
 from elaswave.errors import PeerLost
 
 
 class World:
-    """A mesh in which something happens at given times of a wait instead of on its links."""
+    """A communicator in which something happens at given times of a wait instead of on its links."""
 
-    def __init__(self, mesh: Mesh, clock: SetClock, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.mesh, self._clock = mesh, clock
+    def __init__(self, communicator: Communicator, clock: SetClock, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.communicator, self._clock = communicator, clock
         self._events: list[tuple[float, Callable[[], None]]] = []
-        monkeypatch.setattr(mesh, "_progress", self._progress)
+        monkeypatch.setattr(communicator, "_progress", self._progress)
 
     def _progress(self, timeout_s: float, busy_until_s: float) -> None:
         until_s = self._clock.now + timeout_s
@@ -29,39 +29,39 @@ class World:
         self._events.append((self._clock.now + delay_s, event))
 
     def leave_behind(self) -> None:
-        self.mesh.inbox.newest_peer_epoch = self.mesh.epoch + 1
+        self.communicator.inbox.newest_peer_epoch = self.communicator.epoch + 1
 
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     clock = SetClock(100.0)
     monkeypatch.setattr(module, "SYSTEM", clock)
-    mesh = Mesh(worker_id="a", host_id="here", secret=b"s" * 32)
-    yield World(mesh, clock, monkeypatch)
-    mesh.close()
+    communicator = Communicator(worker_id="a", host_id="here", secret=b"s" * 32)
+    yield World(communicator, clock, monkeypatch)
+    communicator.close()
 
 
 def test_what_was_sent_before_others_went_on_still_counts_after_a_long_wait(world: World):
     arrived = list[int]()
     world.after(7 * LEFT_BEHIND_S, world.leave_behind)
     world.after(7.5 * LEFT_BEHIND_S, lambda: arrived.append(1))
-    world.mesh.wait(lambda: bool(arrived))
+    world.communicator.wait(lambda: bool(arrived))
     assert arrived
 
 
 def test_who_stays_behind_for_long_gives_up(world: World):
     world.after(7 * LEFT_BEHIND_S, world.leave_behind)
     with pytest.raises(PeerLost):
-        world.mesh.wait(lambda: False)
+        world.communicator.wait(lambda: False)
 
 
 def test_every_epoch_begins_with_patience(world: World):
     world.leave_behind()
     with pytest.raises(PeerLost):
-        world.mesh.wait(lambda: False)
-    world.mesh.edit(1, {}, {})
+        world.communicator.wait(lambda: False)
+    world.communicator.edit(1, {}, {})
     world.leave_behind()
     arrived = list[int]()
     world.after(LEFT_BEHIND_S / 2, lambda: arrived.append(1))
-    world.mesh.wait(lambda: bool(arrived))
+    world.communicator.wait(lambda: bool(arrived))
     assert arrived

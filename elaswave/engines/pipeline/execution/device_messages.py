@@ -195,7 +195,7 @@ class DeviceMessages:
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
         """Keep the transfers going until `done` is true; interrupt the attempt on all members at a timeout."""
-        mesh = self._group.mesh
+        communicator = self._group.communicator
 
         def is_done() -> bool:
             self.progress()
@@ -206,18 +206,18 @@ class DeviceMessages:
 
         # A worker that reports a wait isn't taken for hung, so it reports none while its own device is busy.
         while not (is_done() or self._last_computed is None or self._last_computed.query()):
-            mesh.poll(POLL_MAX_S)
+            communicator.poll(POLL_MAX_S)
         try:
-            mesh.wait(is_done, what=lambda: "a transfer between stages", needs=self._awaited_workers)
+            communicator.wait(is_done, what=lambda: "a transfer between stages", needs=self._awaited_workers)
         except DeadlineExceeded as error:  # the built-in transport may still work
             self._interrupt(error)
 
     def _watch_oldest(self) -> None:
-        """Have the mesh wake up when the oldest posted transfer is finished."""
+        """Have the communicator wake up when the oldest posted transfer is finished."""
         if self._posted and not (oldest := self._posted[0]).is_watched:
             assert oldest.finished is not None
             oldest.is_watched = True
-            self._group.mesh.watch_device(oldest.finished)
+            self._group.communicator.watch_device(oldest.finished)
 
     def _awaited_workers(self) -> list[str]:
         """Return the id of the peer of the oldest unfinished transfer, in a list."""

@@ -185,7 +185,7 @@ class Executor:
                 done += 1
             self._finish_sending()
             if self._losses_arrived is not None:  # the device is still computing the last backward pass
-                self._group.mesh.await_device(self._losses_arrived)
+                self._group.communicator.await_device(self._losses_arrived)
                 self._stage.read_arriving_losses(self._step)
         except PeerLost:
             self._finish_local_work(operations[done : done + 2])
@@ -400,7 +400,7 @@ class Executor:
         """Send the tensors whose copy from the device to the host is complete; with `wait`, wait for all copies."""
         while self._awaiting_host and (wait or self._awaiting_host[0][0].query()):
             arrived, send = self._awaiting_host.popleft()
-            self._group.mesh.await_device(arrived)
+            self._group.communicator.await_device(arrived)
             send()
 
     def _send(self, tensor: torch.Tensor, peer: int, tag: int) -> None:

@@ -140,7 +140,7 @@ class Rounds:
         if self._loop is not None:
             member = self._loop.member
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)
-            member.mesh.announce_progress()
+            member.communicator.announce_progress()
 
     def compute_next(self, work: Round) -> list[Any] | None:
         """Compute the next round, and return the results of all ranks.

@@ -283,7 +283,9 @@ class StateSaver:
         """
         device = self._device
         state = self._state()
-        manifest = self._manifest(int(digest, 16) if digest else self._kept.digest(self._member.mesh.read), state)
+        manifest = self._manifest(
+            int(digest, 16) if digest else self._kept.digest(self._member.communicator.read), state
+        )
         copies = [state_copies.copy_state(state, self._copier())]
         copied = record_event(device)
 

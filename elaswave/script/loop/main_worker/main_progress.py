@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.communicator import tree
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.dynamic import Communicator
 
 WAITS_TAG = 0x5A07  # of a note to the main worker: a position at which somebody waits for it
 FORWARD_TAG = 0x5A0C  # the same to a neighbour, which passes it on
@@ -21,7 +21,7 @@ ANSWER_TAGS = (JOINT_TAG, REACHED_TAG)  # in this order, so that nobody is relea
 
 SILENCE_S = 20.0
 """Seconds of silence after which a worker asks the main worker itself: a neighbour that doesn't ask may be blocked
-outside of the mesh."""
+outside of the communicator."""
 HEARTBEATS_PER_SILENCE = 4
 
 _heartbeats = itertools.count()
@@ -54,32 +54,32 @@ class Announcer:
         self._epoch = 0
         self._answers = dict[int, bytes]()
 
-    def announce(self, mesh: Mesh, receivers: Collection[str], tag: int, note: bytes) -> None:
+    def announce(self, communicator: Communicator, receivers: Collection[str], tag: int, note: bytes) -> None:
         """Tell waiting workers how far the main worker has come, by a `note` under one of `ANSWER_TAGS`.
 
         The newest answer under each tag is sent, as a receiver may have missed one for lack of a connection.
         """
-        if self._epoch != mesh.epoch:
-            self._epoch = mesh.epoch
+        if self._epoch != communicator.epoch:
+            self._epoch = communicator.epoch
             self._answers.clear()
         self._answers[tag] = max(note, self._answers.get(tag, b""))
         for worker_id, answer_tag in itertools.product(receivers, ANSWER_TAGS):
-            mesh.send_note(worker_id, answer_tag, self._answers.get(answer_tag, b""))
+            communicator.send_note(worker_id, answer_tag, self._answers.get(answer_tag, b""))
 
-    def release(self, mesh: Mesh, *, before: bytes | None) -> None:
+    def release(self, communicator: Communicator, *, before: bytes | None) -> None:
         """Answer the workers that wait before a position, or with None, all that wait."""
-        for worker_id, position in mesh.notes_with(WAITS_TAG).items():
+        for worker_id, position in communicator.notes_with(WAITS_TAG).items():
             if before is None or position < before:
-                mesh.forget_note(worker_id, WAITS_TAG)
-                self.announce(mesh, [worker_id], REACHED_TAG, position + b"\0")  # the next larger byte string
+                communicator.forget_note(worker_id, WAITS_TAG)
+                self.announce(communicator, [worker_id], REACHED_TAG, position + b"\0")  # the next larger byte string
 
 
 class Wait:
     """A worker's wait for the main one to pass a position. `asked` is the worker from which it expects the answer."""
 
-    def __init__(self, mesh: Mesh, position: bytes) -> None:
+    def __init__(self, communicator: Communicator, position: bytes) -> None:
         self.asked = ""
-        self._mesh = mesh
+        self._communicator = communicator
         self._position = position
         self._last_sign: tuple[str, bytes | None] = "", None
         self._silence = Deadline(SILENCE_S)
@@ -90,49 +90,49 @@ class Wait:
 
         This never blocks; call it until it returns True.
         """
-        mesh = self._mesh
+        communicator = self._communicator
         if self._is_silent(route.upstream):
             route = route._replace(upstream=route.main_id)
-        self.asked = _whom_to_ask(mesh, route)
-        relay(mesh, route, self._position)
-        if mesh.newest_note(REACHED_TAG) > self._position or self.joint_task() is not None:
+        self.asked = _whom_to_ask(communicator, route)
+        relay(communicator, route, self._position)
+        if communicator.newest_note(REACHED_TAG) > self._position or self.joint_task() is not None:
             return True
         if self._next_heartbeat.passed():
             self._next_heartbeat = Deadline(SILENCE_S / HEARTBEATS_PER_SILENCE)
             for worker_id in route.downstream:
-                mesh.send_note(worker_id, HEARTBEAT_TAG, next(_heartbeats).to_bytes(8))
+                communicator.send_note(worker_id, HEARTBEAT_TAG, next(_heartbeats).to_bytes(8))
         return False
 
     def joint_task(self) -> int | None:
         """Return the number of the joint task that the main worker has begun at this position, if any."""
-        note = self._mesh.newest_note(JOINT_TAG)
+        note = self._communicator.newest_note(JOINT_TAG)
         return int.from_bytes(note.removeprefix(self._position)) if note.startswith(self._position) else None
 
     def _is_silent(self, worker_id: str) -> bool:
         """Return whether a neighbour has sent no new heartbeat for `SILENCE_S`."""
-        sign = worker_id, self._mesh.notes_with(HEARTBEAT_TAG).get(worker_id)
+        sign = worker_id, self._communicator.notes_with(HEARTBEAT_TAG).get(worker_id)
         if sign != self._last_sign:
             self._last_sign = sign
             self._silence = Deadline(SILENCE_S)
         return self._silence.passed()
 
 
-def relay(mesh: Mesh, route: Route, own_position: bytes = b"") -> None:
+def relay(communicator: Communicator, route: Route, own_position: bytes = b"") -> None:
     """Pass the main worker's answers on to the workers that ask through this one, and their question towards it.
 
     `own_position` is where this worker waits itself, if it does. It also relays while it waits for something else.
     """
     if not (route.downstream or own_position):
         return
-    answers = {tag: mesh.newest_note(tag) for tag in ANSWER_TAGS}
+    answers = {tag: communicator.newest_note(tag) for tag in ANSWER_TAGS}
     for worker_id, tag in itertools.product(route.downstream, ANSWER_TAGS):
-        mesh.send_note(worker_id, tag, answers[tag])
-    position = max(own_position, mesh.newest_note(FORWARD_TAG))
+        communicator.send_note(worker_id, tag, answers[tag])
+    position = max(own_position, communicator.newest_note(FORWARD_TAG))
     if position >= answers[REACHED_TAG]:
-        asked = _whom_to_ask(mesh, route)
-        mesh.send_note(asked, WAITS_TAG if asked == route.main_id else FORWARD_TAG, position)
+        asked = _whom_to_ask(communicator, route)
+        communicator.send_note(asked, WAITS_TAG if asked == route.main_id else FORWARD_TAG, position)
 
 
-def _whom_to_ask(mesh: Mesh, route: Route) -> str:
+def _whom_to_ask(communicator: Communicator, route: Route) -> str:
     """Return the main worker's id if there is a connection to it, or else that of the neighbour towards it."""
-    return route.main_id if route.main_id in mesh.links else route.upstream
+    return route.main_id if route.main_id in communicator.links else route.upstream

@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import Deadline
 from elaswave.base.log import warn_once, worker_log
 from elaswave.base.topology import View
-from elaswave.communicator.dynamic import POLL_MAX_S, Mesh
+from elaswave.communicator.dynamic import POLL_MAX_S, Communicator
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
@@ -124,7 +124,7 @@ class MainTasks:
         """Attach to the loop of a training that begins, without keeping that loop in memory."""
         self.last_loop = weakref.ref(loop)
         self._pid = os.getpid()
-        loop.member.mesh.on_wait = partial(self._on_wait, loop.member.mesh)
+        loop.member.communicator.on_wait = partial(self._on_wait, loop.member.communicator)
         loop.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
 
     # -- the answer ----------------------------------------------------------------------------------------------
@@ -238,12 +238,14 @@ class MainTasks:
 
         A replay leaves it out, as a new worker doesn't come to a call that only the main one makes.
         """
-        mesh = loop.member.mesh
+        communicator = loop.member.communicator
         position = self._position()
 
         def meet() -> None:
             if loop.is_main and position is not None:
-                self._announcer.announce(mesh, [*mesh.links], JOINT_TAG, position + task.number.to_bytes(8))
+                self._announcer.announce(
+                    communicator, [*communicator.links], JOINT_TAG, position + task.number.to_bytes(8)
+                )
             loop.workers.gather(f"calls {task.name}", None)
 
         def agree_on(action: Callable[[], None]) -> None:
@@ -375,15 +377,15 @@ class MainTasks:
             return
         reached = self._section + BARRIERS.pack(self._barriers_passed)
         if (membership := interim_membership()) is not None:
-            mesh = membership.mesh
-            waiting = [*mesh.links] if self._leads(membership) else []
+            communicator = membership.communicator
+            waiting = [*communicator.links] if self._leads(membership) else []
         else:
             loop = self._loop()
             assert loop is not None
-            mesh = loop.member.mesh
-            waiting = [] if not loop.is_main else [*mesh.links] if self._do_all_wait else _in_line(loop)[:1]
+            communicator = loop.member.communicator
+            waiting = [] if not loop.is_main else [*communicator.links] if self._do_all_wait else _in_line(loop)[:1]
         if waiting:
-            self._announcer.announce(mesh, waiting, REACHED_TAG, reached)
+            self._announcer.announce(communicator, waiting, REACHED_TAG, reached)
 
     def meetings(self, membership: InterimMembership) -> Meetings:
         """Return the `Meetings` since the last training, which offer gathers, and barriers that do wait."""
@@ -396,8 +398,8 @@ class MainTasks:
         route = _route_after(membership)
         if route.main_id == membership.client.worker_id:
             section = self._section_after(membership)
-            self._announcer.announce(membership.mesh, [*membership.mesh.links], REACHED_TAG, section)
-        relay(membership.mesh, route)
+            self._announcer.announce(membership.communicator, [*membership.communicator.links], REACHED_TAG, section)
+        relay(membership.communicator, route)
 
     def _section_after(self, membership: InterimMembership) -> bytes:
         """Return the encoded section of the script that this worker is in after a training.
@@ -474,12 +476,12 @@ class MainTasks:
 
         Raises PeerLost.
         """
-        mesh = loop.member.mesh
-        wait = Wait(mesh, position)
+        communicator = loop.member.communicator
+        wait = Wait(communicator, position)
         route = _route_in(loop) if self._do_all_wait else Route(loop.status.main_id, upstream=loop.status.main_id)
-        mesh.wait(
+        communicator.wait(
             partial(wait.is_answered, route),
-            timeout_s=PATIENCE_SHARE * mesh.timeout_s,
+            timeout_s=PATIENCE_SHARE * communicator.timeout_s,
             what=lambda: "what the main process does alone",
             needs=lambda: [wait.asked],
         )
@@ -490,10 +492,10 @@ class MainTasks:
 
         No view is entered until the next training, so each worker finds the one that leads by itself.
         """
-        mesh = membership.mesh
+        communicator = membership.communicator
         client = membership.client
-        deadline = Deadline(PATIENCE_SHARE * mesh.timeout_s)
-        wait = Wait(mesh, position)
+        deadline = Deadline(PATIENCE_SHARE * communicator.timeout_s)
+        wait = Wait(communicator, position)
         for candidate_id in membership.successors:
             if candidate_id == client.worker_id:
                 self._leads_after_training = membership.training_index
@@ -505,11 +507,11 @@ class MainTasks:
                 if client.newest_view.successor is not None:  # the job must not end before it has
                     deadline = Deadline(deadline.timeout_s)
                     make_room_if_chosen(client, is_last=False, at_once=True)
-                has_next_training_begun = mesh.inbox.newest_peer_epoch > mesh.epoch
+                has_next_training_begun = communicator.inbox.newest_peer_epoch > communicator.epoch
                 if deadline.passed() or client.is_leaving or has_next_training_begun:
                     return
                 try:
-                    mesh.poll(POLL_MAX_S)
+                    communicator.poll(POLL_MAX_S)
                 except PeerLost:
                     continue
                 except ElasWaveError:  # the job is over for this worker, and its launcher tells why
@@ -517,16 +519,18 @@ class MainTasks:
             if is_answered or _has_finished(client.newest_view, candidate_id):
                 return
 
-    def _on_wait(self, mesh: Mesh) -> None:
+    def _on_wait(self, communicator: Communicator) -> None:
         """Release the workers that wait for this one while it waits for others, unless they are a section ahead."""
         loop = self._loop()
         if loop is None:
-            self._announcer.release(mesh, before=None)
+            self._announcer.release(communicator, before=None)
             return
         member = loop.member
-        self._announcer.release(mesh, before=SECTION.pack(member.training_index, loop.workers.agreements + 1, 0))
+        self._announcer.release(
+            communicator, before=SECTION.pack(member.training_index, loop.workers.agreements + 1, 0)
+        )
         if loop.workers.has_state:
-            relay(mesh, _route_in(loop))
+            relay(communicator, _route_in(loop))
         if member.views.is_recovered:
             make_room_if_chosen(member.client, is_last=member.liveness.is_last, at_once=loop.engine.has_whole_state)
 

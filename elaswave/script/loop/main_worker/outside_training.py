@@ -123,7 +123,7 @@ class OutsideTraining:
     def _wait(self) -> None:
         if (membership := self._membership) is not None and membership.has_state:
             with suppress(PeerLost):
-                membership.mesh.poll(POLL_S)  # receives views
+                membership.communicator.poll(POLL_S)  # receives views
         else:
             time.sleep(POLL_S)
 

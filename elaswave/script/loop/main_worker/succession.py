@@ -234,7 +234,7 @@ class Successor(SuccessorRole):
                     return "", JOIN
             if self._handover is not None and (received := self._handover.receive(self._name)) is not None:
                 return received
-            loop.member.mesh.poll(POLL_S)
+            loop.member.communicator.poll(POLL_S)
 
     def wait_for_state(self, loop: "Loop") -> None:
         """Wait after an optimizer's step until the survivor has come here, too, and has written its state.

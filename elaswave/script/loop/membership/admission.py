@@ -105,7 +105,7 @@ class Admission:
         if not (self._member.has_committed_step or self._member.training_index):  # the job starts, so wait for all
             self._member.world().wait(list(self.ready_signals.values()))
         elif self._expects_signals and not self._wait_for_signals(self._patience_s):
-            self._patience_s = min(2 * self._patience_s, self._member.mesh.timeout_s / 2)
+            self._patience_s = min(2 * self._patience_s, self._member.communicator.timeout_s / 2)
         return not self._not_ready()
 
     def admit_within(self, limit_s: float) -> bool:
@@ -114,7 +114,7 @@ class Admission:
         Returns False if they haven't within the limit.
         """
         # Half of the timeout, so that the members that wait for this one don't give up.
-        deadline = Deadline(min(limit_s, self._member.mesh.timeout_s / 2), self._member.recorder.clock)
+        deadline = Deadline(min(limit_s, self._member.communicator.timeout_s / 2), self._member.recorder.clock)
         while self._new_members():
             if not self._welcome_within(deadline.left_s()):
                 return False
@@ -154,7 +154,7 @@ class Admission:
         """
         self._expects_signals = False
         with suppress(DeadlineExceeded):
-            self._member.mesh.wait(
+            self._member.communicator.wait(
                 lambda: not self._not_ready(),
                 timeout_s=timeout_s,
                 what=lambda: "new workers that replay the last steps",
@@ -212,9 +212,11 @@ class Admission:
         def missing() -> list[str]:
             return [receipt.peer for receipt in receipts if not receipt.done]
 
-        world.mesh.wait(lambda: not missing() or self._is_left_behind, what=lambda: what, needs=missing, poll_s=POLL_S)
+        world.communicator.wait(
+            lambda: not missing() or self._is_left_behind, what=lambda: what, needs=missing, poll_s=POLL_S
+        )
         if missing():
-            raise PeerLost(world.mesh.inbox.newest_peer_epoch)
+            raise PeerLost(world.communicator.inbox.newest_peer_epoch)
 
     def report_arrival(self) -> None:
         """Write the event of this new worker's recovery, once it has all its state.
@@ -227,16 +229,16 @@ class Admission:
     def follow_views(self) -> None:
         """Enter the view in which the others wait for this new member, if it has changed during the replay."""
         try:
-            self._member.mesh.poll()
+            self._member.communicator.poll()
             if self._is_left_behind:
-                raise PeerLost(self._member.mesh.inbox.newest_peer_epoch)
+                raise PeerLost(self._member.communicator.inbox.newest_peer_epoch)
         except PeerLost:
             self._workers.recover()
 
     @property
     def _is_left_behind(self) -> bool:
         """Whether the others are in a newer membership view. One that only adds a member raises no PeerLost."""
-        return self._member.mesh.inbox.newest_peer_epoch > self._member.entered_epoch
+        return self._member.communicator.inbox.newest_peer_epoch > self._member.entered_epoch
 
     # -- both sides --------------------------------------------------------------------------------------------
 

@@ -322,7 +322,7 @@ class Boundaries:
         workers = self._workers
         engine = self._loop.engine
         if are_new_members_ready and workers.is_first and len(workers.ids) < member.world().size:
-            member.mesh.announce_progress()  # workers beyond the script's ranks may wait for as long as it trains
+            member.communicator.announce_progress()  # workers beyond the script's ranks may wait while it trains
         staying = tuple(worker_id for worker_id in workers.ids if worker_id not in member.leavers)
         if staying and (complete_handover := engine.hand_over(staying)) is not None:
             if workers.agree():
@@ -463,7 +463,7 @@ class Boundaries:
         membership = InterimMembership(
             training_index=member.training_index + 1,
             client=member.client,
-            mesh=member.mesh,
+            communicator=member.communicator,
             views=member.views,
             offer=member.prepare_offer(),
             last_recovery=member.last_recovery,

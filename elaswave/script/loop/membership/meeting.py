@@ -31,7 +31,7 @@ class Meetings:
     def __init__(self, membership: InterimMembership, meanwhile: Callable[[], None]) -> None:
         self.count = 0
         self.membership = membership
-        self._mesh = membership.mesh
+        self._communicator = membership.communicator
         self._meanwhile = meanwhile
         self._is_large = tree.is_large(len(membership.worker_ids))
         self._last_passed = b""  # the packed `NUMBER` of the last meeting that has ended
@@ -47,7 +47,7 @@ class Meetings:
         No worker passes before all have the values, as a survivor may need them from any other one.
         """
         tag = (self.membership.training_index * TAGS_PER_TRAINING + self.count) % NUM_TAGS
-        gather = TreeGather(self._mesh, tag, self.membership.worker_ids, value)
+        gather = TreeGather(self._communicator, tag, self.membership.worker_ids, value)
         self._attend(call, is_ready=lambda: gather.advance(self._branches()))
         return gather.values()
 
@@ -68,7 +68,7 @@ class Meetings:
         self.count += 1
         number = NUMBER.pack(self.membership.training_index, self.count)
         have_all_come = self._ask_tree if self._is_large else self._ask_all
-        deadline = Deadline(max(self._mesh.timeout_s, patience_s))
+        deadline = Deadline(max(self._communicator.timeout_s, patience_s))
         while True:
             self._meanwhile()
             self.release_neighbours()
@@ -78,26 +78,26 @@ class Meetings:
                 why = "every worker must call it; if one needs longer, raise elasticity.collective_timeout_s"
                 raise DeadlineExceeded(f"{call} after the training has waited {deadline.timeout_s:g} s: {why}")
             with suppress(PeerLost):
-                self._mesh.poll(POLL_MAX_S)
+                self._communicator.poll(POLL_MAX_S)
         if not self.membership.client.is_leaving:
             self._last_passed = number
             self.release_neighbours()
 
     def _ask_all(self, number: bytes) -> bool:
         """Tell all other workers that this one has come to a meeting, and return whether they all have."""
-        others = {*self.membership.worker_ids} - self.membership.gone() - {self._mesh.worker_id}
+        others = {*self.membership.worker_ids} - self.membership.gone() - {self._communicator.worker_id}
         self._tell(others, COME_TAG, number)
-        notes = self._mesh.notes_with(COME_TAG)
+        notes = self._communicator.notes_with(COME_TAG)
         return all(notes.get(worker_id, b"") >= number for worker_id in others)  # big-endian bytes sort as numbers
 
     def _ask_tree(self, number: bytes) -> bool:
         """Tell the parent once this worker's subtree has come to a meeting, and return whether all workers have."""
-        if self._mesh.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
+        if self._communicator.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
             return True
         branches = self._branches()
         # The tree changes when a worker is gone, so the count of those tells outdated reports from current ones.
         report = number + len(self.membership.gone()).to_bytes(4)
-        reports = self._mesh.notes_with(COME_TAG)
+        reports = self._communicator.notes_with(COME_TAG)
         if any(reports.get(child) != report for child in branches.children):
             return False
         if branches.parent is not None:
@@ -109,13 +109,13 @@ class Meetings:
 
         A member without the state may enter a view at any time, and so tells nothing.
         """
-        inbox = self._mesh.inbox
-        return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members.issubset(self.membership.worker_ids)
+        inbox = self._communicator.inbox
+        return inbox.newest_peer_epoch > self._communicator.epoch and inbox.members.issubset(self.membership.worker_ids)
 
     def _branches(self) -> tree.Branches:
         """Return this worker's parent and children in the tree of the workers that are left after the training."""
-        return tree.branches_of(self._mesh.worker_id, self.membership.worker_ids, self.membership.gone())
+        return tree.branches_of(self._communicator.worker_id, self.membership.worker_ids, self.membership.gone())
 
     def _tell(self, worker_ids: Iterable[str], tag: int, note: bytes) -> None:
         for worker_id in worker_ids:
-            self._mesh.send_note(worker_id, tag, note)
+            self._communicator.send_note(worker_id, tag, note)

@@ -126,7 +126,7 @@ class Regrouping:
         groups = {WORLD: GroupSpec(self._member.world().members)}
         if self._workers.has_state:
             groups |= {ACTIVE: GroupSpec(self._workers.ids), **self._loop.engine.subgroups(self._workers.ids)}
-        self._member.mesh.regroup(groups)
+        self._member.communicator.regroup(groups)
 
     # -- their order, and the main worker ----------------------------------------------------------------------
 

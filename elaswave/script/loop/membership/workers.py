@@ -91,7 +91,7 @@ class ActiveWorkers:
 
     @property
     def group(self) -> Group:
-        return self._member.mesh.group(ACTIVE)
+        return self._member.communicator.group(ACTIVE)
 
     @property
     def collective_backend(self) -> CollectiveBackend:
@@ -142,10 +142,10 @@ class ActiveWorkers:
                 self.recover()
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Copy tensors to the host as `Mesh.read` does; if a member is lost meanwhile, continue with the others."""
+        """Copy tensors to the host as `Communicator.read` does; after a failure, continue with the survivors."""
         while True:
             try:
-                return self._member.mesh.read(tensors)
+                return self._member.communicator.read(tensors)
             except PeerLost:
                 self.recover()
 

@@ -167,7 +167,7 @@ class RankSnapshots:
             return False
         if reads:
             with loop.replay.unrecorded():
-                finish_reads(reads, loop.member.mesh.read)
+                finish_reads(reads, loop.member.communicator.read)
         base = b"" if has_base else self._own.committed.encode()
         note = joined(self._samples.encode(), joined(base, capture.encode()))
         point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
@@ -362,7 +362,7 @@ class RankSnapshots:
         """
         capture = capture or self.capture()
         with self._loop.replay.unrecorded():
-            finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
+            finish_reads(capture.pending_reads(), self._loop.member.communicator.read)
             return values_of(self._own.committed.encode(), capture.encode())
 
     def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:

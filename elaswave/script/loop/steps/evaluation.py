@@ -99,7 +99,7 @@ class Evaluation(SharedBatches):
                 try:
                     yield from self._compute()
                     loop.member.reach(StepPart.SNAPSHOT)
-                    finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
+                    finish_reads(pending_logs(loop.assignment.done), loop.member.communicator.read)
                     loop.engine.confirm_results()
                     collects, summaries = workers.exchange(
                         activity, bool(self._own_collected), batches=batch_totals(loop, self._size)
@@ -126,7 +126,7 @@ class Evaluation(SharedBatches):
         loop = self._loop
         for _ in loop.assignment.own_batches():
             number = loop.assignment.current
-            loop.member.mesh.poll()
+            loop.member.communicator.poll()
             loop.member.keep_pace()
             batch = self._get_batch(number)
             self._begin_batch()

@@ -107,7 +107,7 @@ class Reduction:
             *loop.rechecks.pending_reads(),
             *loop.engine.pending_reads(),
         ]
-        finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
+        finish_reads(pending_reads, loop.member.communicator.read)  # the step's one wait for the device
         loop.engine.confirm_results()
         side_reports = _side_reports(loop)
         own_report = {

@@ -426,7 +426,7 @@ class Step(SharedBatches):
         member = loop.member
         if loop.status.weight_digests.are_known:
             member.recorder.flush_deferred()
-        member.mesh.poll()
+        member.communicator.poll()
         if number in self._loaded:
             return self._loaded.pop(number)
         member.keep_pace()

@@ -256,7 +256,7 @@ def test_for_a_file_each_row_travels_once_and_rounded(shape):
         mesh = init_device_mesh("cpu", shape)
         tensor = distribute_tensor(expected, mesh, [Replicate(), Shard(0)][-len(shape) :], src_data_rank=None)
         engine = Mock(collectives=Mock(communicate=call), unsharded_tensors=Mock(gather=call))
-        group = Mock(rank=rank, shift=partial(shift, rank), mesh=Mock(read=list))
+        group = Mock(rank=rank, shift=partial(shift, rank), communicator=Mock(read=list))
         engine.loop.workers = Mock(ids="abcd", is_first=rank == 0, group=group)
         whole = gather_to_main(engine, tensor, torch.bfloat16)
         assert (whole is None) == (rank > 0)

@@ -1,4 +1,4 @@
-"""A simulated worker's links and rounds: what `Mesh` does, with its decisions when to give up, without sockets."""
+"""A simulated worker's links and rounds: what `Communicator` does, with its timeouts, but without sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 DIAL_TIMEOUT_S, REDIAL_S = 2.0, 0.05
 
 
-class SimMesh:
+class SimCommunicator:
     """One worker's part of the data plane.
 
     Attributes:
@@ -47,7 +47,7 @@ class SimMesh:
     # -- edits -------------------------------------------------------------------------------------------------
 
     def edit(self, epoch: int, addresses: Mapping[str, Any], groups: Mapping[str, Any]) -> None:
-        """As `Mesh.edit`: begin an epoch, keep healthy links, drop those to workers that are not in it any more."""
+        """As `Communicator.edit`: begin an epoch, keep healthy links, drop those to workers that have left."""
         members = tuple(addresses)
         self.patience.enter(epoch)
         for peer in [peer for peer in self.links if peer in self._known and peer not in members]:
@@ -63,16 +63,16 @@ class SimMesh:
         return self._group
 
     def interrupt(self, epoch: int) -> None:
-        """As `Mesh.interrupt`."""
+        """As `Communicator.interrupt`."""
         self.patience.interrupted_by_epoch = max(self.patience.interrupted_by_epoch, epoch)
 
     def report_broken_links(self) -> None:
-        """As `Mesh.report_broken_links`."""
+        """As `Communicator.report_broken_links`."""
         for peer in self.patience.broken_since_s:
             self.worker.agent.suspect(peer)
 
     def listeners(self) -> list[int]:
-        """As `Mesh.listeners`."""
+        """As `Communicator.listeners`."""
         return []
 
     @property
@@ -95,13 +95,15 @@ class SimMesh:
         if target.dead or network.apart(here, there):
             self._dialling.add(peer)
             delay_s = network.latency(here, there) if target.dead else DIAL_TIMEOUT_S
-            worker.later(delay_s, worker.mesh_event, lambda: self._dial_failed(peer))
+            worker.later(delay_s, worker.communicator_event, lambda: self._dial_failed(peer))
             return
         self._dialling.add(peer)
         mine, theirs = network.connect(worker, here, target, there, breaks=False)
-        mine.on_message = lambda said: worker.mesh_event(lambda: self._came_up(peer, mine))
-        mine.on_close = lambda: worker.mesh_event(lambda: self._dial_failed(peer))
-        theirs.on_message = lambda said: target.mesh_event(lambda: target.mesh.met(worker.worker_id, theirs))
+        mine.on_message = lambda said: worker.communicator_event(lambda: self._came_up(peer, mine))
+        mine.on_close = lambda: worker.communicator_event(lambda: self._dial_failed(peer))
+        theirs.on_message = lambda said: target.communicator_event(
+            lambda: target.communicator.met(worker.worker_id, theirs)
+        )
         theirs.on_close = lambda: None
         network.send(mine, None)
 
@@ -126,8 +128,8 @@ class SimMesh:
             return
         self.links[peer] = end
         self.patience.broken_since_s.pop(peer, None)
-        end.on_message = lambda said: self.worker.mesh_event(lambda: self._arrived(peer, *said))
-        end.on_close = lambda: self.worker.mesh_event(lambda: self._broke(peer, end))
+        end.on_message = lambda said: self.worker.communicator_event(lambda: self._arrived(peer, *said))
+        end.on_close = lambda: self.worker.communicator_event(lambda: self._broke(peer, end))
 
     def _broke(self, peer: str, end: End) -> None:
         if self.links.get(peer) is end:
