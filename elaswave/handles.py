@@ -9,7 +9,7 @@ import torch
 
 from elaswave.core.member import Member
 from elaswave.core.step import offer_steps
-from elaswave.engines.selection import layers_of, loop_of
+from elaswave.engines.selection import loop_of, pipeline_of
 from elaswave.errors import ConfigError
 from elaswave.run.events import Phase
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.engines.pipeline.build import Schedule
     from elaswave.engines.pipeline.data.dataset import Dataset
     from elaswave.engines.pipeline.data.torch_dataset import Collate
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
     from elaswave.engines.pipeline.execution.loss import LossSum
     from elaswave.engines.pipeline.handles import Attempt, ModelHandle, OptimizerHandle
     from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
@@ -62,12 +62,12 @@ class PipelineCalls:
 
     member: Member
 
-    def _layers_to_train(self, call: str, *, needs_model: bool) -> "LayersEngine":
+    def _layers_to_train(self, call: str, *, needs_model: bool) -> "PipelineEngine":
         """Return the pipeline engine for the public method that `call` names.
 
         Raises ConfigError if the job has finished, or if the method `needs_model` and none is registered.
         """
-        engine = layers_of(self)
+        engine = pipeline_of(self)
         if self.member.has_finished:
             why = "has ended with its loop over job.attempts(); start a further training with a command of its own"
             raise ConfigError(call, "this job", why)
@@ -169,7 +169,7 @@ class FormerNames:
     settled = property(attrgetter("member.views.is_recovered"))
     view = property(attrgetter("member.view"))
     gradients = property(lambda self: loop_of(self).gradients)
-    stage = property(lambda self: layers_of(self).stage)
+    stage = property(lambda self: pipeline_of(self).stage)
 
     def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> AbstractContextManager[None]:
         """Return a context that times one phase of a recovery; an alias of `Member.phase`."""
@@ -180,4 +180,4 @@ class FormerNames:
         self.member.engine.note_computing(seconds)
 
     def micro_batches(self) -> tuple[int, ...]:
-        return layers_of(self).open_step.micro_batches
+        return pipeline_of(self).open_step.micro_batches

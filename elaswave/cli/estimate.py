@@ -17,9 +17,9 @@ from elaswave.engines.estimate import (
     expert_traffic,
     fits,
     fsdp,
+    replicated,
     sharded,
     survivors_fit,
-    whole,
     workers_needed,
 )
 from elaswave.engines.sharded.grid import Grid
@@ -113,7 +113,10 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         raise ConfigError("--ep", job.ep, f"must divide --expert-count, which is {job.expert_count:g}")
     ways = {"sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)}}
     if job.partners == 1:
-        ways = {"whole": {"DDP": ddp(job), "nccl": whole(job, nccl=True), "links": whole(job, nccl=False)}, **ways}
+        ways = {
+            "whole": {"DDP": ddp(job), "nccl": replicated(job, nccl=True), "links": replicated(job, nccl=False)},
+            **ways,
+        }
     has_sharded_experts = job.expert_parameters and job.partners == 1
     if arguments.json:
         costs = {model: {by: asdict(cost) for by, cost in costs_by_way.items()} for model, costs_by_way in ways.items()}
@@ -191,7 +194,7 @@ def _gb(size: float) -> str:
 
 def advice(job: JobSize) -> str:
     """Say whether the model fits unsharded or sharded, and what to change if it doesn't fit."""
-    unsharded = whole(job, nccl=False)
+    unsharded = replicated(job, nccl=False)
     shard = sharded(job, nccl=False)
     compact = replace(job, is_exact=False, is_compact=True)
     needed_gb = _gb(unsharded.device_bytes)
@@ -206,7 +209,7 @@ def advice(job: JobSize) -> str:
     if job.partners == 1 and fits(job, unsharded):
         return f"It fits: the whole model takes {needed_gb} {room} on each device, without activations."
     if fits(job, shard):
-        also = ", or use --training.numerics=compact" if fits(job, whole(compact, nccl=False)) else ""
+        also = ", or use --training.numerics=compact" if fits(job, replicated(compact, nccl=False)) else ""
         waits = (
             "" if survivors_fit(job) else " After a failure the job waits for the replacement: larger shards don't fit."
         )

@@ -25,18 +25,20 @@ PAUSE_MAX_S = 1e-3
 class BackgroundReader:
     """Reads the memory of a group's members, until the groups of its communicator are edited.
 
-    `board` is this worker's: the count of its rounds, then the number that it has passed in the last even round, and in
-    the last odd one. `boards` has the address of each member's board.
+    `counters` is this worker's: the count of its rounds, then the number that it has passed in the last even round, and
+    in the last odd one. `counter_addresses` has the address of each member's board.
     """
 
-    def __init__(self, group: "Group", board: torch.Tensor, boards: Sequence[int]) -> None:
+    def __init__(self, group: "Group", counters: torch.Tensor, counter_addresses: Sequence[int]) -> None:
         self.rank = group.rank
         self.size = group.size
         self._group = group
         self._communicator_edit_count = group.communicator.edit_count
-        self._board = board.numpy()
+        self._counters = counters.numpy()
         links = {rank: group.communicator.links.get(group.members[rank]) for rank in group.peer_ranks}
-        self._peers = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
+        self._peers = {
+            rank: (counter_addresses[rank], None if link is None else link.memory) for rank, link in links.items()
+        }
         self._never_set = threading.Event()  # only used to sleep
 
     def serves(self, group: "Group") -> bool:
@@ -64,26 +66,28 @@ class BackgroundReader:
         """
         # A board is [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
         # enough, as no member gets more than one round ahead.
-        count = int(self._board[0]) + 1
-        self._board[1 + count % 2] = number
-        self._board[0] = count  # written last, as it lets the others go on
+        count = int(self._counters[0]) + 1
+        self._counters[1 + count % 2] = number
+        self._counters[0] = count  # written last, as it lets the others go on
         numbers = []
         for rank in range(self.size):
-            board = self._board if rank == self.rank else np.zeros_like(self._board)
+            counters = self._counters if rank == self.rank else np.zeros_like(self._counters)
             pause_s = PAUSE_MIN_S
-            while board[0] < count:
-                self._read_board(rank, board)
-                if board[0] < count:
+            while counters[0] < count:
+                self._read_counters(rank, counters)
+                if counters[0] < count:
                     self._never_set.wait(pause_s)
                     pause_s = min(2 * pause_s, PAUSE_MAX_S)
                     if not self.serves(self._group):
                         raise PeerLost(0)
             if rank != self.rank:
-                self._read_board(rank, board)  # again: the last read may have had the new count, but the old number
-            numbers.append(int(board[1 + count % 2]))
+                self._read_counters(
+                    rank, counters
+                )  # again: the last read may have had the new count, but the old number
+            numbers.append(int(counters[1 + count % 2]))
         return numbers
 
-    def _read_board(self, rank: int, board: np.ndarray) -> None:
-        """Copy a member's barrier counters from its memory into `board`."""
-        board_address, _ = self._peers[rank]
-        self._copy_from_member(rank, [(board_address, address_of(board), board.nbytes)])
+    def _read_counters(self, rank: int, counters: np.ndarray) -> None:
+        """Copy a member's barrier counters from its memory into `counters`."""
+        counters_address, _ = self._peers[rank]
+        self._copy_from_member(rank, [(counters_address, address_of(counters), counters.nbytes)])

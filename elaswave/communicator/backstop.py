@@ -70,7 +70,7 @@ class Backstop:
 
     def __init__(self, links: Sequence[int], control: Sequence[int]) -> None:
         requests = [*((fd, select.POLLRDHUP) for fd in links), *((fd, select.POLLIN) for fd in control)]
-        self._signs = (_PollRequest * len(requests))(*requests)
+        self._watched_fds = (_PollRequest * len(requests))(*requests)
         self._shared = _Shared()
         self._disarm: Any = None
         self._communicator = 0
@@ -88,8 +88,8 @@ class Backstop:
             return
         # PYFUNCTYPE keeps the GIL in the call, or the main thread might take it for good just before the abort.
         self._disarm = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p)(("elaswave_backstop_disarm", compiled))
-        signs = self._signs, len(self._signs)
-        arguments = ctypes.byref(self._shared), *signs, POLL_MS, FROZEN_POLLS, revoke, communicator
+        watched_fds = self._watched_fds, len(self._watched_fds)
+        arguments = ctypes.byref(self._shared), *watched_fds, POLL_MS, FROZEN_POLLS, revoke, communicator
         watch = compiled.elaswave_backstop_watch
         threading.Thread(target=watch, args=arguments, name="elaswave-nccl-backstop", daemon=True).start()
 

@@ -44,7 +44,7 @@ class Balance:
     variance: float = 0.0  # a bound for that of the rounding in `float_sums`; infinite if they may overflow
 
 
-def wrong_routes(balances: Sequence[Balance]) -> list[str]:
+def wrong_operations(balances: Sequence[Balance]) -> list[str]:
     """Return the kinds of operations whose results are wrong, given the balances of all members.
 
     A balance has the checksums of a member's inputs minus those of its results, so all balances must add up to zero:
@@ -52,12 +52,12 @@ def wrong_routes(balances: Sequence[Balance]) -> list[str]:
     """
     tolerance = DEVIATIONS * math.sqrt(sum(balance.variance for balance in balances))
     do_floats_agree = tolerance == math.inf or abs(sum(balance.float_sums for balance in balances)) <= tolerance
-    are_wrong = {
+    is_wrong_by_kind = {
         "all-gathers": sum(balance.gathers for balance in balances) % MODULUS,
         "sends": sum(balance.messages for balance in balances) % MODULUS,
         "reductions": sum(balance.sums for balance in balances) % MODULUS or not do_floats_agree,
     }
-    return [route for route, is_wrong in are_wrong.items() if is_wrong]
+    return [kind for kind, is_wrong in is_wrong_by_kind.items() if is_wrong]
 
 
 def _sample(tensor: torch.Tensor, num_parts: int, length_max: int) -> torch.Tensor:
@@ -77,7 +77,7 @@ def _random_words(label: object, count: int) -> np.ndarray:
 
 
 @final
-class RouteProof:
+class Checksums:
     """One member's balance in one process group. Each of its contexts encloses the launch of an operation."""
 
     def __init__(self, rank: int, members: Sequence[str]) -> None:

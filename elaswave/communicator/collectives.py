@@ -63,15 +63,15 @@ def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
 
 
 def reduce_scatter(
-    group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray], dtype: torch.dtype
+    group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray], dtype: torch.dtype
 ) -> None:
     """Sum this member's spans of `source` over all members into `out`.
 
     Every member sends each other member its part in pieces, and sums each piece as soon as all have sent it.
 
-    `cuts` has each member's spans, as byte ranges.
+    `byte_ranges` has each member's spans, as byte ranges.
     """
-    runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
+    runs = [pieces(member_ranges, _piece_bytes(group)) for member_ranges in byte_ranges]
     exchange = PieceExchange(group, source, runs, out)
     offset = 0
     for number, run in enumerate(runs[group.rank]):
@@ -81,21 +81,21 @@ def reduce_scatter(
     exchange.finish()
 
 
-def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
+def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
     """Gather all members' parts into `out`, with every member sending its part to all others.
 
-    `cuts` has, by rank, the byte ranges of `out` that a member's part fills. They are received in place.
+    `byte_ranges` has, by rank, the byte ranges of `out` that a member's part fills. They are received in place.
     """
     tag = group.next_tag()
     communicator = group.communicator
     receiving = []
     for rank in _other_ranks(group):
-        for run in pieces(cuts[rank], PIECE_BYTES):
+        for run in pieces(byte_ranges[rank], PIECE_BYTES):
             for start, stop in run.tolist():
                 receiving.append(communicator.inbox.post(group.key(rank, tag), out[start:stop]))
     sending = []
     offset = 0
-    for run in pieces(cuts[group.rank], PIECE_BYTES):
+    for run in pieces(byte_ranges[group.rank], PIECE_BYTES):
         for start, stop in run.tolist():
             part = source[offset : offset + stop - start]
             sending += [communicator.outbox.start(group.key(rank, tag), part) for rank in _other_ranks(group)]
@@ -104,7 +104,7 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
     wait(group, [*receiving, *sending])
 
 
-def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
+def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
     """Gather all members' parts into `out`, with every member passing the parts on to the next one.
 
     That sends as many bytes as `all_gather`, over two links.
@@ -113,9 +113,9 @@ def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts
     communicator = group.communicator
     previous = group.key((group.rank - 1) % group.size, tag)
     following = group.key((group.rank + 1) % group.size, tag)
-    scatter(source, cuts[group.rank], out)
+    scatter(source, byte_ranges[group.rank], out)
     # `parts[hops]` belongs to the member so many places back; each is passed on once it has arrived.
-    parts = [[out[start:stop] for start, stop in cuts[group.rank - hops].tolist()] for hops in range(group.size)]
+    parts = [[out[start:stop] for start, stop in byte_ranges[group.rank - hops].tolist()] for hops in range(group.size)]
     receiving = [[communicator.inbox.post(previous, span) for span in part] for part in parts[1:]]
     for part, next_part in zip(parts[:-1], receiving, strict=True):
         wait(group, [*(communicator.outbox.start(following, span) for span in part), *next_part])
@@ -130,8 +130,8 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
     overwrites.
     """
     width = torch.empty(0, dtype=dtype).element_size()
-    cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
-    runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
+    byte_ranges = byte_spans(equal_spans(len(out) // width, group.size), width)
+    runs = [pieces(member_ranges, _piece_bytes(group)) for member_ranges in byte_ranges]
     tag = group.next_tag()
     communicator = group.communicator
     receiving = [
@@ -305,23 +305,23 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
     Every member sums a slice, and copies those of the others. `out` may be `source`.
     """
     width = torch.empty(0, dtype=dtype).element_size()
-    cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
-    summed = np.empty(size_of(cuts[group.rank]), np.uint8)
+    byte_ranges = byte_spans(equal_spans(len(out) // width, group.size), width)
+    summed = np.empty(size_of(byte_ranges[group.rank]), np.uint8)
     with opened_for_reading(group, address_of(source)) as addresses:
-        reduce_in_place(group, source, addresses, summed, cuts[group.rank], dtype)
+        reduce_in_place(group, source, addresses, summed, byte_ranges[group.rank], dtype)
         sums = _exchange_addresses(group, address_of(summed))  # now all have read the sources
-        scatter(summed, cuts[group.rank], out)
-        gather_in_place(group, sums, out, cuts)
+        scatter(summed, byte_ranges[group.rank], out)
+        gather_in_place(group, sums, out, byte_ranges)
 
 
-def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, cuts: Sequence[np.ndarray]) -> None:
+def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, byte_ranges: Sequence[np.ndarray]) -> None:
     """Copy the peers' parts into `out`, by reading their memory at the `addresses` from `opened_for_reading`.
 
-    `cuts` has each member's place in `out`, as (spans, 2) byte offsets.
+    `byte_ranges` has each member's place in `out`, as (spans, 2) byte offsets.
     """
     for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
         offset = 0
-        for start, stop in cuts[rank].tolist():
+        for start, stop in byte_ranges[rank].tolist():
             _read(group, rank, addresses[peer] + offset, out[start:stop])
             offset += stop - start
 

@@ -433,7 +433,7 @@ class Communicator:
                 self._read_attached(fd)
         if self.outbox:
             self.outbox.push()
-        if self._listeners.strangers:
+        if self._listeners.unauthenticated:
             for fd in self._listeners.overdue_fds():
                 if not self._links_by_fd[fd].is_authenticated:  # otherwise the peer may be using it already
                     self._drop(self._links_by_fd[fd])
@@ -512,7 +512,7 @@ class Communicator:
 
     def _remove_from_connecting(self, link: Link) -> bool:
         """Remove a link from the connections that are not up yet, and return whether this worker has dialled it."""
-        self._listeners.strangers.pop(link.fd, None)
+        self._listeners.unauthenticated.pop(link.fd, None)
         num_dialled = len(self._dialled)
         self._dialled = {peer: other for peer, other in self._dialled.items() if other is not link}
         return len(self._dialled) < num_dialled

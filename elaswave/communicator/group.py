@@ -86,12 +86,14 @@ class Group:
         self._sequence = (self._sequence + 1) & TAG_MAX
         return COLLECTIVE_TAG_BIT | self._sequence
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> PendingMessage:
         """Begin to send to a member; the tensor must not change until the handle is done.
 
-        Messages of one tag arrive in order. `patient`, the same for all messages of a tag: let other tags pass.
+        Messages of one tag arrive in order. `low_priority`, the same for all messages of a tag: let other tags pass.
         """
-        return self.communicator.outbox.start(self.key(dst, self._checked_user_tag(tag)), flat(tensor), patient=patient)
+        return self.communicator.outbox.start(
+            self.key(dst, self._checked_user_tag(tag)), flat(tensor), low_priority=low_priority
+        )
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         """Begin to receive from a member; shape and dtype must be those of the sent tensor."""
@@ -196,13 +198,13 @@ class Group:
         through sockets.
         """
         result = flat(out)
-        cuts = self._checked_byte_spans(x.numel(), x.element_size(), spans, len(result))
+        byte_ranges = self._checked_byte_spans(x.numel(), x.element_size(), spans, len(result))
         if self.size == 1:
-            gather(source, cuts[0], result)
+            gather(source, byte_ranges[0], result)
         elif addresses is not None:
-            collectives.reduce_in_place(self, source, addresses, result, cuts[self.rank], x.dtype)
+            collectives.reduce_in_place(self, source, addresses, result, byte_ranges[self.rank], x.dtype)
         else:
-            collectives.reduce_scatter(self, source, result, cuts, x.dtype)
+            collectives.reduce_scatter(self, source, result, byte_ranges, x.dtype)
 
     def _avoids_full_mesh(self, num_bytes: int) -> bool:
         """Return whether a collective of this size follows the tree, so that a large group needs no further links.
@@ -234,19 +236,19 @@ class Group:
         """Collect every member's part, its concatenated `spans` of the flat `out`; see `reduce_scatter`."""
         source = flat(x)
         result = flat(out)
-        cuts = self._checked_byte_spans(out.numel(), out.element_size(), spans, len(source))
+        byte_ranges = self._checked_byte_spans(out.numel(), out.element_size(), spans, len(source))
         if self.size == 1:
-            scatter(source, cuts[0], result)
+            scatter(source, byte_ranges[0], result)
         elif len(result) <= SMALL_BYTES_MAX or self._avoids_full_mesh(len(result)):
-            small_collectives.all_gather(self, source, result, cuts)
+            small_collectives.all_gather(self, source, result, byte_ranges)
         elif self._reads_in_place(len(result)):
             with collectives.opened_for_reading(self, x.data_ptr()) as addresses:
-                scatter(source, cuts[self.rank], result)
-                collectives.gather_in_place(self, addresses, result, cuts)
+                scatter(source, byte_ranges[self.rank], result)
+                collectives.gather_in_place(self, addresses, result, byte_ranges)
         elif self.is_large and not self._has_full_mesh:
-            collectives.all_gather_in_ring(self, source, result, cuts)
+            collectives.all_gather_in_ring(self, source, result, byte_ranges)
         else:
-            collectives.all_gather(self, source, result, cuts)
+            collectives.all_gather(self, source, result, byte_ranges)
 
     def reduce_bytes(self, value: bytes, merge: small_collectives.Merge) -> bytes:
         """Merge the members' values, whose lengths may differ, and return the result on all members. Collective.
@@ -272,13 +274,13 @@ class Group:
 
         Raises ValueError unless there are spans for each member, and this member's add up to `own_bytes`.
         """
-        cuts = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
-        if len(cuts) != self.size:
-            raise ValueError(f"group {self.name}: got spans for {len(cuts)} members, but it has {self.size}")
-        span_bytes = size_of(cuts[self.rank])
+        byte_ranges = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
+        if len(byte_ranges) != self.size:
+            raise ValueError(f"group {self.name}: got spans for {len(byte_ranges)} members, but it has {self.size}")
+        span_bytes = size_of(byte_ranges[self.rank])
         if span_bytes != own_bytes:
             raise ValueError(f"group {self.name}: this member's spans have {span_bytes} bytes, its tensor {own_bytes}")
-        return cuts
+        return byte_ranges
 
     def broadcast(self, x: torch.Tensor, src: int = 0) -> None:
         collectives.broadcast(self, flat(x), src)

@@ -38,24 +38,24 @@ class Receive(PendingMessage):
 
 
 class Send(PendingMessage):
-    __slots__ = ("buffer", "key", "patient", "sent_bytes")
+    __slots__ = ("buffer", "key", "low_priority", "sent_bytes")
 
-    def __init__(self, key: Key, buffer: np.ndarray, patient: bool) -> None:
+    def __init__(self, key: Key, buffer: np.ndarray, low_priority: bool) -> None:
         super().__init__(key[0])
         self.key = key
         self.buffer = buffer
-        self.patient = patient
+        self.low_priority = low_priority
         self.sent_bytes = 0
 
     def push(self, link: Link) -> None:
         """Send as much of the message as the link allows, and set `done` once the buffer may change again.
 
         A peer on this host reads a large message from this process's memory: from the buffer itself (offers) if the
-        send is `patient`, which means of low priority, and otherwise from copies (loans).
+        send is `low_priority`, which means of low priority, and otherwise from copies (loans).
         """
-        if self.patient and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
+        if self.low_priority and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
             self._push_offers(link)
-        elif not self.patient and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
+        elif not self.low_priority and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
             self._push_loans(link)
         elif self.sent_bytes < max(len(self.buffer), 1):  # an empty message needs a frame, too
             self._push_inline(link)
@@ -103,7 +103,7 @@ class Send(PendingMessage):
         total = len(self.buffer)
         view = self.buffer.data
         for start in range(self.sent_bytes, max(total, 1), FRAME_BYTES_MAX):
-            if self.patient and not link.is_idle:
+            if self.low_priority and not link.is_idle:
                 return
             size = min(FRAME_BYTES_MAX, total - start)
             last = start + size == total
@@ -120,33 +120,33 @@ class Outbox:
         self._links = links
         self._request_link = request_link
         self._urgent: deque[Send] = deque()
-        self._patient: deque[Send] = deque()
+        self._low_priority: deque[Send] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._urgent or self._patient)
+        return bool(self._urgent or self._low_priority)
 
-    def start(self, key: Key, buffer: np.ndarray, *, patient: bool = False) -> Send:
+    def start(self, key: Key, buffer: np.ndarray, *, low_priority: bool = False) -> Send:
         """Begin to send a flat uint8 array; it must not change until the handle is done.
 
-        `key` is (peer, group, epoch, tag). A `patient` send has low priority, and lets other messages overtake it.
+        `key` is (peer, group, epoch, tag). A `low_priority` send has low priority, and lets other messages overtake it.
         """
-        send = Send(key, buffer, patient)
+        send = Send(key, buffer, low_priority)
         peer = key[0]
         link = self._links.get(peer)
-        earlier_sends = (*self._urgent, *self._patient) if patient else self._urgent
+        earlier_sends = (*self._urgent, *self._low_priority) if low_priority else self._urgent
         if link is None:
             self._request_link(peer)
         elif not any(other.peer == peer for other in earlier_sends):
             send.push(link)
         if not send.done:
-            (self._patient if patient else self._urgent).append(send)
+            (self._low_priority if low_priority else self._urgent).append(send)
         return send
 
     def push(self) -> None:
         """Advance all incomplete sends as far as their links allow, the urgent ones first."""
         blocked: set[str] = set()
         self._urgent = self._push_each(self._urgent, blocked)
-        self._patient = self._push_each(self._patient, blocked)
+        self._low_priority = self._push_each(self._low_priority, blocked)
 
     def _push_each(self, sends: deque[Send], blocked: set[str]) -> deque[Send]:
         """Advance these sends in order, and return the incomplete ones.
@@ -165,10 +165,10 @@ class Outbox:
 
     def clear(self) -> None:
         self._urgent.clear()
-        self._patient.clear()
+        self._low_priority.clear()
 
 
-STASH_BYTES_MAX = 1 << 30
+EARLY_BYTES_MAX = 1 << 30
 NOTES_MAX = 1 << 14
 
 Payload = bytes | memoryview
@@ -270,7 +270,7 @@ class Inbox:
         elif (receive := self._next_receive(key)) is not None:
             self._deliver(link, frame, payload, key, receive)
         else:
-            self._stash(link, frame, payload, key)
+            self._keep_early_frame(link, frame, payload, key)
 
     def _tell_epoch(self, link: Link) -> None:
         """Tell a worker that waits for this one in an older epoch that it waits in vain."""
@@ -297,7 +297,7 @@ class Inbox:
             receive.done = True
             _pop(self._posted, key)
 
-    def _stash(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
+    def _keep_early_frame(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
         """Keep a frame that has arrived before its receive was posted."""
         # A loan's data is in the sender's memory. Fetch it now: the sender stalls while too many pieces are unread.
         if frame.kind == FrameKind.LOAN:
@@ -308,8 +308,8 @@ class Inbox:
             frame = frame._replace(kind=FrameKind.DATA)
             payload = copy.data
         self._early_bytes += frame.size
-        if self._early_bytes > STASH_BYTES_MAX:
-            raise ProtocolError(f"more than {STASH_BYTES_MAX} bytes have arrived for which no receive is posted")
+        if self._early_bytes > EARLY_BYTES_MAX:
+            raise ProtocolError(f"more than {EARLY_BYTES_MAX} bytes have arrived for which no receive is posted")
         self._early_frames.setdefault(key, deque()).append((link, frame, payload))
 
     def _discard_early_frames(self, key: Key) -> None:

@@ -349,7 +349,7 @@ class Link:
                 self._owner.on_link_broken(self, str(error))
 
     def _read(self) -> None:
-        """Read what has arrived, and pass complete frames to the owner; reads are limited, so other links get a turn."""
+        """Read what has arrived, and pass complete frames on; reads are limited, so that other links get a turn."""
         while not self.is_up:
             if not self._read_introduction():
                 return
@@ -370,11 +370,11 @@ class Link:
     def _read_payload(self) -> bool:
         """Read more of a half-received payload into its target, and pass the frame to the owner once it is complete."""
         assert self._payload_rest is not None
-        got = self.sock.recv_into(self._payload_rest, self._payload_missing_bytes)
-        if not got:
+        num_read = self.sock.recv_into(self._payload_rest, self._payload_missing_bytes)
+        if not num_read:
             raise ProtocolError("the peer closed the connection")
-        self._payload_missing_bytes -= got
-        self._payload_rest = self._payload_rest[got:]
+        self._payload_missing_bytes -= num_read
+        self._payload_rest = self._payload_rest[num_read:]
         if self._payload_missing_bytes:
             return True
         frame = self._frame

@@ -26,7 +26,7 @@ class Listeners:
         self._host_id = host_id
         self._transport = transport
         self.address: dict[str, object] = {"host_id": host_id}
-        self.strangers: dict[int, Deadline] = {}
+        self.unauthenticated: dict[int, Deadline] = {}
         sockets = []
         if transport is not Transport.TCP:
             local = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -54,12 +54,12 @@ class Listeners:
         try:
             sock, _ = self.sockets[fd].accept()
         except OSError as error:
-            if error.errno == errno.EMFILE and not self.strangers:  # unauthenticated ones would soon free some
+            if error.errno == errno.EMFILE and not self.unauthenticated:  # unauthenticated ones would soon free some
                 why = "a worker may need one for each other worker; raise the hard limit (ulimit -Hn) on all hosts"
                 raise LaunchError(f"this worker has as many open files as it may have: {why}") from error
             return None
-        if len(self.strangers) < STRANGERS_MAX:
-            self.strangers[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
+        if len(self.unauthenticated) < STRANGERS_MAX:
+            self.unauthenticated[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
             return sock
         sock.close()
         return None
@@ -103,7 +103,7 @@ class Listeners:
 
     def overdue_fds(self) -> list[int]:
         """Return the descriptors of accepted connections whose time to authenticate has run out."""
-        return [fd for fd, deadline in self.strangers.items() if deadline.passed()]
+        return [fd for fd, deadline in self.unauthenticated.items() if deadline.passed()]
 
     def close(self) -> None:
         for listener in self.sockets.values():

@@ -86,8 +86,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
         for parts, local_part in zip(outputs, inputs, strict=True):
             whole = local_part.new_empty(self.group.size * local_part.numel())
             self.group.all_gather(local_part.contiguous().view(-1), whole)
-            for part, got in zip(parts, whole.chunk(self.group.size), strict=True):
-                part.copy_(got.view_as(part))
+            for part, gathered in zip(parts, whole.chunk(self.group.size), strict=True):
+                part.copy_(gathered.view_as(part))
         return completed_work([part for parts in outputs for part in parts])
 
     # pyrefly: ignore [bad-override]

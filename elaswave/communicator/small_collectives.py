@@ -155,8 +155,8 @@ def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dty
     out[:] = unpacked(reduce_bytes(group, zlib.compress(source.data, zlib.Z_BEST_SPEED), merge))
 
 
-def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
-    """Gather all members' parts into `out` along the tree; `cuts` has each member's byte ranges of `out`."""
-    all_cuts = np.concatenate(cuts)
+def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
+    """Gather all members' parts into `out` along the tree; `byte_ranges` has each member's byte ranges of `out`."""
+    all_byte_ranges = np.concatenate(byte_ranges)
     parts = reduce_bytes(group, source.tobytes(), lambda values, _: b"".join(values))
-    scatter(np.frombuffer(checked(group, parts, size_of(all_cuts)), np.uint8), all_cuts, out)
+    scatter(np.frombuffer(checked(group, parts, size_of(all_byte_ranges)), np.uint8), all_byte_ranges, out)

@@ -24,17 +24,17 @@ def byte_spans(spans: Spans, element_size: int) -> list[np.ndarray]:
     ]
 
 
-def size_of(cuts: np.ndarray) -> int:
+def size_of(byte_ranges: np.ndarray) -> int:
     """Return the total length of (start, stop) ranges, given as an array of shape (spans, 2)."""
-    return int((cuts[:, 1] - cuts[:, 0]).sum())
+    return int((byte_ranges[:, 1] - byte_ranges[:, 0]).sum())
 
 
-def pieces(cuts: np.ndarray, num_bytes: int) -> list[np.ndarray]:
+def pieces(byte_ranges: np.ndarray, num_bytes: int) -> list[np.ndarray]:
     """Cut a member's spans into consecutive runs of at most `num_bytes`."""
     runs = []
     current = []
     room = num_bytes
-    for start, stop in cuts.tolist():
+    for start, stop in byte_ranges.tolist():
         while start < stop:
             size = min(stop - start, room)
             current.append((start, start + size))
@@ -80,18 +80,18 @@ def spread(x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor)
         at += stop - start
 
 
-def gather(source: np.ndarray, cuts: np.ndarray, out: np.ndarray) -> None:
-    """Copy the bytes of `source` in `cuts` to `out`, concatenated."""
+def gather(source: np.ndarray, byte_ranges: np.ndarray, out: np.ndarray) -> None:
+    """Copy the bytes of `source` in `byte_ranges` to `out`, concatenated."""
     offset = 0
-    for start, stop in cuts.tolist():
+    for start, stop in byte_ranges.tolist():
         out[offset : offset + stop - start] = source[start:stop]
         offset += stop - start
 
 
-def scatter(source: np.ndarray, cuts: np.ndarray, out: np.ndarray) -> None:
-    """Copy consecutive bytes of `source` to the `cuts` of `out`, the inverse of `gather`."""
+def scatter(source: np.ndarray, byte_ranges: np.ndarray, out: np.ndarray) -> None:
+    """Copy consecutive bytes of `source` to the `byte_ranges` of `out`, the inverse of `gather`."""
     offset = 0
-    for start, stop in cuts.tolist():
+    for start, stop in byte_ranges.tolist():
         out[start:stop] = source[offset : offset + stop - start]
         offset += stop - start
 

@@ -26,7 +26,7 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import record_event
 from elaswave.base.internals import GLOO_INTERNALS
 from elaswave.base.ranges import count
-from elaswave.communicator.checksums import RouteProof
+from elaswave.communicator.checksums import Checksums
 from elaswave.communicator.group import Group
 from elaswave.communicator.guard import Guard
 from elaswave.communicator.process_group import completed_work
@@ -39,7 +39,7 @@ OPERATION_TIMEOUT_S = 30.0  # timeout of one operation, from when all members ha
 WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
-UNPROVED_TIMEOUT_SHARE = 0.25  # of the links' timeout, for an operation of a group that may never have worked
+UNVERIFIED_TIMEOUT_SHARE = 0.25  # of the links' timeout, for an operation of a group that may never have worked
 LAUNCH_TIMEOUT_S = 1.0  # an abort waits so long for a launch in progress, before and after it revokes the communicator
 POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK_ELEMENTS = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
@@ -59,7 +59,7 @@ NCCL_SETTINGS = {
 }
 
 Launch = Callable[[], dist.Work]
-Sampling = AbstractContextManager[None] | None  # of an operation, for a `RouteProof`
+Sampling = AbstractContextManager[None] | None  # of an operation, for a `Checksums`
 
 NON_BLOCKING_VARIABLE = (
     "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
@@ -175,11 +175,11 @@ class TorchGroup(NoMemoryAccess):
         ended: an event that is set before the group is aborted; from then on, results of earlier operations may be
             worthless.
         failure: why the group has ended although no member was lost; else empty.
-        proof: samples every operation, until the group is trusted.
+        checksums: samples every operation, until the group is trusted.
     """
 
     READY = "ready"
-    proof: RouteProof | None = None
+    checksums: Checksums | None = None
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class TorchGroup(NoMemoryAccess):
         self.communicator = group.communicator
         self.rank = group.rank
         self.size = group.size
-        self._over_links = group
+        self._builtin_group = group
         self._is_all_to_all = is_all_to_all
         self._partners = [*partners]
         self._communicator_edit_count = group.communicator.edit_count
@@ -244,7 +244,7 @@ class TorchGroup(NoMemoryAccess):
     @property
     def stall_timeout_s(self) -> float:
         """How long an operation may run, with its wait for other members, before the group fails."""
-        return self.communicator.timeout_s * (1.0 if self.proof is None else UNPROVED_TIMEOUT_SHARE)
+        return self.communicator.timeout_s * (1.0 if self.checksums is None else UNVERIFIED_TIMEOUT_SHARE)
 
     def _form(self, create_backend: Callable[[], Any]) -> None:
         """Create, connect and test the process group, and set `state`; runs in a separate thread."""
@@ -312,18 +312,19 @@ class TorchGroup(NoMemoryAccess):
         """
         if self._needs_no_blocks(x, out, spans):
             self._run(
-                partial(self._live_backend._reduce_scatter_base, out, x), self.proof and self.proof.reducing(out, x)
+                partial(self._live_backend._reduce_scatter_base, out, x),
+                self.checksums and self.checksums.reducing(out, x),
             )
             return
         offset = 0
-        for cuts in blocks(spans or equal_spans(x.numel(), self.size), self.block_elements):
-            width = max(map(count, cuts))
-            local_size = count(cuts[self.rank])
+        for block in blocks(spans or equal_spans(x.numel(), self.size), self.block_elements):
+            width = max(map(count, block))
+            local_size = count(block[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
-            if self.proof is not None:  # arbitrary floats in the padding would drown the others
+            if self.checksums is not None:  # arbitrary floats in the padding would drown the others
                 rows.zero_()
-            for row, cut in zip(rows, cuts, strict=True):
-                collect(x, cut, row)
+            for row, member_spans in zip(rows, block, strict=True):
+                collect(x, member_spans, row)
             part = self._reduce_rows(rows, self._run)[:local_size]
             if out.device != part.device:
                 self.finish()
@@ -351,7 +352,7 @@ class TorchGroup(NoMemoryAccess):
             received = torch.empty_like(rows)
             run(partial(self._live_backend.alltoall_base, received.view(-1), rows.view(-1), [], []), None)
             return torch.sum(received, 0, out=part)
-        sampling = self.proof and self.proof.reducing(part, rows)
+        sampling = self.checksums and self.checksums.reducing(part, rows)
         run(partial(self._live_backend._reduce_scatter_base, part, rows.view(-1)), sampling)
         return part
 
@@ -361,19 +362,21 @@ class TorchGroup(NoMemoryAccess):
         Torch needs equal parts, so other spans are copied through padded blocks.
         """
         if self._needs_no_blocks(out, x, spans):
-            self._run(partial(self._live_backend._allgather_base, out, x), self.proof and self.proof.gathering(out, x))
+            self._run(
+                partial(self._live_backend._allgather_base, out, x), self.checksums and self.checksums.gathering(out, x)
+            )
             return
         offset = 0
-        for cuts in blocks(spans or equal_spans(out.numel(), self.size), self.block_elements):
-            width = max(map(count, cuts))
-            local_size = count(cuts[self.rank])
+        for block in blocks(spans or equal_spans(out.numel(), self.size), self.block_elements):
+            width = max(map(count, block))
+            local_size = count(block[self.rank])
             part = torch.empty(width, dtype=x.dtype, device=self.device)
             part[:local_size].copy_(x[offset : offset + local_size])
             rows = part.new_empty(self.size, width)
-            sampling = self.proof and self.proof.gathering(rows, part)
+            sampling = self.checksums and self.checksums.gathering(rows, part)
             self._run(partial(self._live_backend._allgather_base, rows.view(-1), part), sampling)
-            for row, cut in zip(rows, cuts, strict=True):
-                spread(row, cut, out)
+            for row, member_spans in zip(rows, block, strict=True):
+                spread(row, member_spans, out)
             offset += local_size
 
     @contextmanager
@@ -385,9 +388,12 @@ class TorchGroup(NoMemoryAccess):
     def shift(self, sends: Messages, receives: Messages) -> None:
         """Send tensors to some members, and receive from some; see `Group.shift`."""
         if self.device == CPU:  # gloo doesn't report the completion of a send, and is no faster than the links
-            self._over_links.shift(sends, receives)
+            self._builtin_group.shift(sends, receives)
         else:
-            self._run(partial(self._launch_shift, sends, receives), self.proof and self.proof.shifting(sends, receives))
+            self._run(
+                partial(self._launch_shift, sends, receives),
+                self.checksums and self.checksums.shifting(sends, receives),
+            )
 
     def _launch_shift(self, sends: Messages, receives: Messages) -> dist.Work:
         """Launch all sends and receives as one batch.

@@ -62,19 +62,19 @@ class Branches(NamedTuple):
     """The tree as one worker sees it, by worker ids."""
 
     parent: str | None
-    behind: Mapping[str, frozenset[str]]  # by neighbour: itself, and the workers that are reached through it
+    reached_through: Mapping[str, frozenset[str]]  # by neighbour: itself, and the workers that are reached through it
 
     @property
     def neighbours(self) -> list[str]:
-        return [*self.behind]
+        return [*self.reached_through]
 
     @property
     def children(self) -> list[str]:
-        return [neighbour for neighbour in self.behind if neighbour != self.parent]
+        return [neighbour for neighbour in self.reached_through if neighbour != self.parent]
 
     def towards(self, worker_id: str) -> str | None:
         """Return the neighbour through which a worker is reached; None for this worker, or one outside the tree."""
-        return next((neighbour for neighbour, workers in self.behind.items() if worker_id in workers), None)
+        return next((neighbour for neighbour, workers in self.reached_through.items() if worker_id in workers), None)
 
 
 @lru_cache(maxsize=4)
@@ -98,10 +98,10 @@ def branches_of(own_id: str, worker_ids: tuple[str, ...], gone: frozenset[str] =
 
     attach(range(len(worker_ids)), root)
     parent = next((worker_id for worker_id in children if own_id in children[worker_id]), None)
-    behind = {child: subtree_of(child) for child in children[own_id]}
+    reached_through = {child: subtree_of(child) for child in children[own_id]}
     if parent is not None:
-        behind[parent] = frozenset(children) - subtree_of(own_id)
-    return Branches(parent, behind)
+        reached_through[parent] = frozenset(children) - subtree_of(own_id)
+    return Branches(parent, reached_through)
 
 
 def _subtrees(ranks: range) -> tuple[range, ...]:

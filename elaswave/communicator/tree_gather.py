@@ -41,7 +41,9 @@ class TreeGather:
 
         Returns whether this worker has the values of all workers that are in the tree.
         """
-        awaited = {neighbour for neighbour, workers in branches.behind.items() if self._awaits(neighbour, workers)}
+        awaited = {
+            neighbour for neighbour, workers in branches.reached_through.items() if self._awaits(neighbour, workers)
+        }
         for neighbour in branches.neighbours:
             if awaited <= {neighbour}:  # all other neighbours have delivered
                 self._send(neighbour)

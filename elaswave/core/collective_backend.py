@@ -30,7 +30,7 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.device import serial
 from elaswave.communicator import reports
-from elaswave.communicator.checksums import Balance, RouteProof, wrong_routes
+from elaswave.communicator.checksums import Balance, Checksums, wrong_operations
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
@@ -225,7 +225,9 @@ class CollectiveBackend:
         groups = [*(self._groups or {}).values()]
         balances = list[Balance]()
         try:
-            balances = [group.proof.take_balance(self._communicator.await_device) for group in groups if group.proof]
+            balances = [
+                group.checksums.take_balance(self._communicator.await_device) for group in groups if group.checksums
+            ]
             for group in groups:
                 group.confirm()  # an abort leaves wrong bytes, too
         except RuntimeError as error:
@@ -236,7 +238,9 @@ class CollectiveBackend:
             everyone,
             [bool(why), bool(self._unconfirmed), self._steps_to_check],
             "samples",
-            wrong=reports.concatenation(map(astuple, balances), lambda rows: wrong_routes([*starmap(Balance, rows)])),
+            wrong=reports.concatenation(
+                map(astuple, balances), lambda rows: wrong_operations([*starmap(Balance, rows)])
+            ),
         )
         have_failed, have_enqueued, steps_to_prove = zip(*rows, strict=True)
         if any(have_failed):
@@ -267,7 +271,7 @@ class CollectiveBackend:
             if not self._steps_to_check:
                 self.faults.forget()
                 for group in (self._groups or {}).values():
-                    group.proof = None
+                    group.checksums = None
 
     @property
     def is_on_probation(self) -> bool:
@@ -443,7 +447,7 @@ class CollectiveBackend:
             # New NCCL groups aren't trusted at once: samples of their results are compared in their first steps.
             self._steps_to_check = PROVED_STEPS
             for members, group in (self._groups or {}).items():
-                group.proof = RouteProof(group.rank, members)
+                group.checksums = Checksums(group.rank, members)
 
     def _exchange_progress(self, everyone: Group, device: torch.device) -> bool:
         """Exchange how far all process groups are, and return whether some have begun to form now. Collective.

@@ -45,10 +45,10 @@ from elaswave.config import Numerics
 from elaswave.engines.sharded import memory
 from elaswave.engines.sharded.grid import Grid
 
-LINKS_BLOCK = 1 << 18  # elements of each worker in one exchange over links
-LINKS_BLOCK_MAX = 1 << 22  # of all together
+BUILTIN_BLOCK = 1 << 18  # elements of each worker in one exchange over links
+BUILTIN_BLOCK_MAX = 1 << 22  # of all together
 NCCL_BLOCK = 1 << 21  # of each worker, in one operation of NCCL
-LINKS_BLOCK_S = 5.2e-4  # what such an exchange takes besides its bytes
+BUILTIN_BLOCK_S = 5.2e-4  # what such an exchange takes besides its bytes
 NCCL_BLOCK_S = 4.5e-5
 AGREEMENT_S = 7.5e-4  # a round of messages between all workers
 SHARDED_VOTES_S = 4 * AGREEMENT_S + 5e-3  # on a step, with the launches that follow each wait for the device
@@ -57,7 +57,7 @@ VOTE_S = 3 * AGREEMENT_S  # on a step of a whole model; the device works during 
 ABORT_S = 1.0  # until the survivors have aborted NCCL
 TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
 SHARDED_CALLS = 2_500  # of Python for each layer, for which the device waits in a step; counted by the playback
-WHOLE_CALLS = 1_000
+UNSHARDED_CALLS = 1_000
 TENSOR_EXCHANGES = 4  # gathers of a layer's input in a batch, forward and backward; as many sums are scattered
 KEY_SHARE = 0.25  # of a layer's width that its keys have, and its values
 
@@ -189,28 +189,30 @@ def ddp(job: JobSize) -> Cost:
     The numbers are bytes per parameter: an all-reduce of float32 receives 8, accumulating a gradient reads and writes
     12, AdamW reads and writes 28, and the device holds 20.
     """
-    exchange_s = _received(job, 8) / _device_bandwidth(job)
-    step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _unhidden_s(job, exchange_s)
-    return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received(job, 8), step_s=step_s)
+    exchange_s = _received_bytes(job, 8) / _device_bandwidth(job)
+    step_s = _compute_s(job) + _memory_pass_s(job, 12 * (job.batches - 1) + 28) + _exposed_s(job, exchange_s)
+    return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received_bytes(job, 8), step_s=step_s)
 
 
-def whole(job: JobSize, *, nccl: bool) -> Cost:
+def replicated(job: JobSize, *, nccl: bool) -> Cost:
     """Estimate the cost of an ElasWave loop in which every worker has the unsharded model.
 
     Gradient sums are reduced while the last batch computes, and then their means are gathered.
     """
-    width = 8 if job.is_exact else 4  # bytes per element of a gradient sum
-    bytes_to_add = 4 + 2 * width  # a gradient is read, and its sum read and written
-    scan_s = _scan_s(job, bytes_to_add * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
-    exchange_s = _exchange_s(job, width, nccl, sums=True) + _exchange_s(job, 4, nccl)
-    unhidden_s = _unhidden_s(job, exchange_s) if nccl else exchange_s
-    idle_s = VOTE_S + WHOLE_CALLS * job.layers / job.python_calls
+    element_bytes = 8 if job.is_exact else 4  # bytes per element of a gradient sum
+    bytes_to_add = 4 + 2 * element_bytes  # a gradient is read, and its sum read and written
+    memory_pass_s = _memory_pass_s(
+        job, bytes_to_add * job.batches - element_bytes + 8 + 28 + 4
+    )  # sums, their check, AdamW, digest
+    exchange_s = _exchange_s(job, element_bytes, nccl, sums=True) + _exchange_s(job, 4, nccl)
+    exposed_s = _exposed_s(job, exchange_s) if nccl else exchange_s
+    idle_s = VOTE_S + UNSHARDED_CALLS * job.layers / job.python_calls
     failure = _unsharded_failure(job, nccl) if job.workers > 1 else None
     return Cost(
         # 16 bytes: a float32 weight, its gradient and AdamW's two moments
-        device_bytes=(16 + width + width / job.workers) * job.model_parameters,
-        received_bytes=_received(job, width + 4),
-        step_s=_compute_s(job) + _determinism_s(job) + scan_s + unhidden_s + idle_s,
+        device_bytes=(16 + element_bytes + element_bytes / job.workers) * job.model_parameters,
+        received_bytes=_received_bytes(job, element_bytes + 4),
+        step_s=_compute_s(job) + _determinism_s(job) + memory_pass_s + exposed_s + idle_s,
         determinism_s=_determinism_s(job),
         failure=failure,
         loss_s=failure.total_s if failure else None,
@@ -250,16 +252,16 @@ def fsdp(job: JobSize) -> Cost:
     8 bytes per parameter. A weight with its gradient and moments takes 16, and AdamW reads and writes 28.
     """
     model = _model_size(job, job.shards)
-    parts = _parts(job)
-    exchange_s = job.batches * sum(_received(part, 8) / _device_bandwidth(part) for part in parts)
+    parts = _sharded_parts(job)
+    exchange_s = job.batches * sum(_received_bytes(part, 8) / _device_bandwidth(part) for part in parts)
     return Cost(
         device_bytes=16 * model.trained_elements / job.shards + memory.BLOCK_WIDTH * model.block_elements,
-        received_bytes=job.batches * sum(_received(part, 8) for part in parts) + sum(_activation_bytes(job)),
-        step_s=max(_compute_s(job) + _activations_s(job), exchange_s) + _scan_s(job, 28) / job.workers,
+        received_bytes=job.batches * sum(_received_bytes(part, 8) for part in parts) + sum(_activation_bytes(job)),
+        step_s=max(_compute_s(job) + _activations_s(job), exchange_s) + _memory_pass_s(job, 28) / job.workers,
     )
 
 
-def _parts(job: JobSize) -> list[JobSize]:
+def _sharded_parts(job: JobSize) -> list[JobSize]:
     """Return the weights that tensor and expert parallelism leave to a worker, each part as a job of its own.
 
     The workers of such a job are those that shard the part. With expert parallelism the routed experts are a second
@@ -304,19 +306,23 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 
     Snapshots go to the host and to other nodes; with NCCL, they travel while the next batches compute.
     """
-    width = memory.sum_width(job.numerics)
+    element_bytes = memory.sum_width(job.numerics)
     model = _model_size(job, job.shards)
     shard_bytes = model.state_bytes / job.shards
     copied_bytes = _remote_copies(job) * shard_bytes
     travel_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _host_bandwidth(job))
-    batches_s = _sharded_batches_s(job, width, nccl)
+    batches_s = _sharded_batches_s(job, element_bytes, nccl)
     snapshot_s = max(0.0, travel_s - batches_s) if nccl else travel_s
-    scan_s = _scan_s(job, width + 4 + 28 + 16) / job.workers  # sums become gradients; AdamW; digests
+    memory_pass_s = (
+        _memory_pass_s(job, element_bytes + 4 + 28 + 16) / job.workers
+    )  # sums become gradients; AdamW; digests
     idle_s = SHARDED_VOTES_S + SHARDED_CALLS * job.layers / job.python_calls
-    step_s = batches_s + scan_s + snapshot_s + idle_s
+    step_s = batches_s + memory_pass_s + snapshot_s + idle_s
     failure_of = _group_failure if job.partners > 1 else _sharded_failure
     failure = failure_of(job, step_s, nccl) if job.copies and job.workers > 1 else None
-    fsdp_bytes = job.batches * sum(_received(part, _sent_width(job, part, nccl) + 4) for part in _parts(job))
+    fsdp_bytes = job.batches * sum(
+        _received_bytes(part, _sent_element_bytes(job, part, nccl) + 4) for part in _sharded_parts(job)
+    )
     return Cost(
         device_bytes=_device_bytes(job, job.shards, nccl=nccl),
         host_bytes=_host_bytes(job, job.shards),
@@ -344,7 +350,7 @@ def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
         workers = shards * job.partners
         elements += job.expert_parameters * (ceil(job.expert_count / workers) * workers / job.expert_count - 1)
     elements /= job.partners
-    block_elements = sum(part.model_parameters for part in _parts(job)) / job.layers
+    block_elements = sum(part.model_parameters for part in _sharded_parts(job)) / job.layers
     # 12 bytes: a float32 weight and AdamW's two moments
     return memory.ModelSize(state_bytes=12 * elements, trained_elements=elements, block_elements=block_elements)
 
@@ -474,7 +480,7 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
     )
 
 
-def _sent_width(job: JobSize, part: JobSize, nccl: bool) -> int:
+def _sent_element_bytes(job: JobSize, part: JobSize, nccl: bool) -> int:
     """Return the bytes in which one element of a gradient travels.
 
     The gradient stays in bfloat16 where its receiver rounds it; see `sharded.sums`.
@@ -483,28 +489,30 @@ def _sent_width(job: JobSize, part: JobSize, nccl: bool) -> int:
     return 2 if nccl and is_direct and job.numerics is not Numerics.FAST else memory.sum_width(job.numerics)
 
 
-def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
-    """Return the seconds to compute, sum and exchange the batches of a step, with gradient sums of `width` bytes.
+def _sharded_batches_s(job: JobSize, element_bytes: int, nccl: bool) -> float:
+    """Return the seconds to compute, sum and exchange a step's batches; a gradient sum has `element_bytes` bytes.
 
     With `nccl`, exchanges overlap with the computation; without it, they add to it.
     """
-    rounded_width = width if job.is_exact or job.is_compact else 0
-    compute_s = _compute_s(job) + _determinism_s(job) + _carried_activations_s(job, nccl)
+    rounded_bytes = element_bytes if job.is_exact or job.is_compact else 0
+    compute_s = _compute_s(job) + _determinism_s(job) + _elastic_activations_s(job, nccl)
     exchange_s = 0.0
-    for part in _parts(job):
-        sent_width = _sent_width(job, part, nccl)
-        scanned_width = min(rounded_width, sent_width) * job.batches + rounded_width * (job.batches - 1) / part.workers
-        compute_s += _scan_s(part, scanned_width)
+    for part in _sharded_parts(job):
+        sent_bytes = _sent_element_bytes(job, part, nccl)
+        accessed_bytes = min(rounded_bytes, sent_bytes) * job.batches + rounded_bytes * (job.batches - 1) / part.workers
+        compute_s += _memory_pass_s(part, accessed_bytes)
         if nccl:
-            s_per_byte = job.batches * _received(part, 1) / _device_bandwidth(part)
-            compute_s += CONTENTION * max(0, sent_width - 4) * s_per_byte
-            exchange_s += (sent_width + 4) * s_per_byte  # 4 bytes: two gathers of the weights in bfloat16
+            s_per_byte = job.batches * _received_bytes(part, 1) / _device_bandwidth(part)
+            compute_s += CONTENTION * max(0, sent_bytes - 4) * s_per_byte
+            exchange_s += (sent_bytes + 4) * s_per_byte  # 4 bytes: two gathers of the weights in bfloat16
         else:  # the host waits for each exchange
-            compute_s += job.batches * (2 * _exchange_s(part, 2, nccl) + _exchange_s(part, width, nccl, sums=True))
+            compute_s += job.batches * (
+                2 * _exchange_s(part, 2, nccl) + _exchange_s(part, element_bytes, nccl, sums=True)
+            )
     return max(compute_s, exchange_s)
 
 
-def _carried_activations_s(job: JobSize, nccl: bool) -> float:
+def _elastic_activations_s(job: JobSize, nccl: bool) -> float:
     """Return the seconds of a step that exchanges of activations take under ElasWave.
 
     NCCL only moves the addends of a sum, which are half of a ring's bytes; their receiver adds each in a pass.
@@ -555,7 +563,7 @@ def _determinism_s(job: JobSize) -> float:
     return operations * max(0.0, 1 / job.deterministic_flops - 1 / job.attention_flops)
 
 
-def _unhidden_s(job: JobSize, exchange_s: float) -> float:
+def _exposed_s(job: JobSize, exchange_s: float) -> float:
     """Return the seconds of an exchange that the last backward pass doesn't hide.
 
     That pass takes two thirds of a batch.
@@ -563,14 +571,14 @@ def _unhidden_s(job: JobSize, exchange_s: float) -> float:
     return max(TAIL_S, exchange_s - _compute_s(job) / job.batches * 2 / 3)
 
 
-def _scan_s(job: JobSize, width: float) -> float:
-    """Return the seconds that a device takes to read or write `width` bytes for each parameter."""
-    return width * job.model_parameters / job.device_speed
+def _memory_pass_s(job: JobSize, element_bytes: float) -> float:
+    """Return the seconds that a device takes to read or write `element_bytes` bytes for each parameter."""
+    return element_bytes * job.model_parameters / job.device_speed
 
 
-def _received(job: JobSize, width: float) -> float:
-    """Return the bytes that a worker gets from the others if all exchange `width` bytes for each parameter."""
-    return width * job.model_parameters * (1 - 1 / job.workers)
+def _received_bytes(job: JobSize, element_bytes: float) -> float:
+    """Return the bytes that a worker gets from the others if all exchange `element_bytes` bytes for each parameter."""
+    return element_bytes * job.model_parameters * (1 - 1 / job.workers)
 
 
 def _device_bandwidth(job: JobSize) -> float:
@@ -583,14 +591,18 @@ def _host_bandwidth(job: JobSize) -> float:
     return job.host_reads if job.workers <= job.per_node else min(job.host_reads, job.network)
 
 
-def _exchange_s(job: JobSize, width: float, nccl: bool, *, sums: bool = False) -> float:
-    """Return the seconds to gather, or with `sums` to sum and scatter, `width` bytes for each parameter."""
-    size = width * job.model_parameters
+def _exchange_s(job: JobSize, element_bytes: float, nccl: bool, *, sums: bool = False) -> float:
+    """Return the seconds to gather, or with `sums` to sum and scatter, `element_bytes` bytes for each parameter."""
+    size = element_bytes * job.model_parameters
     if job.workers == 1:
         return 0.0
     if nccl:
         blocks_s = job.model_parameters / (NCCL_BLOCK * job.workers) * NCCL_BLOCK_S
-        return _received(job, width) / _device_bandwidth(job) + _scan_s(job, 2 * width) + blocks_s
-    host_s = _received(job, width) / _host_bandwidth(job) + sums * size / job.host_sums
-    blocks = job.model_parameters / min(LINKS_BLOCK * job.workers, LINKS_BLOCK_MAX)
-    return max(host_s, size / job.pcie) + blocks * LINKS_BLOCK_S
+        return (
+            _received_bytes(job, element_bytes) / _device_bandwidth(job)
+            + _memory_pass_s(job, 2 * element_bytes)
+            + blocks_s
+        )
+    host_s = _received_bytes(job, element_bytes) / _host_bandwidth(job) + sums * size / job.host_sums
+    blocks = job.model_parameters / min(BUILTIN_BLOCK * job.workers, BUILTIN_BLOCK_MAX)
+    return max(host_s, size / job.pcie) + blocks * BUILTIN_BLOCK_S

@@ -19,7 +19,7 @@ from elaswave.errors import ConfigError
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
     from elaswave.engines.sharded.engine import ShardedEngine
     from elaswave.script.loop.loop import Loop
 
@@ -38,7 +38,7 @@ PROCESS_GROUP = Patch(
     switch="None; it acts only when a script makes a device mesh or shards a model.",
 )
 
-Kind = TypeVar("Kind", "ReplicatedEngine", "LayersEngine", "ShardedEngine")
+Kind = TypeVar("Kind", "ReplicatedEngine", "PipelineEngine", "ShardedEngine")
 
 
 class HasMember(Protocol):
@@ -138,12 +138,12 @@ def loop_for_kept_models(job: HasMember) -> "Loop":
     return loop_of(job)
 
 
-def layers_of(job: HasMember) -> "LayersEngine":
+def pipeline_of(job: HasMember) -> "PipelineEngine":
     """Return the job's pipeline engine, selecting it if no engine is selected yet."""
     PIPELINE_INTERNALS.check()
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
-    return engine_of(job.member, LayersEngine)
+    return engine_of(job.member, PipelineEngine)
 
 
 def engine_of(member: Member, kind: type[Kind]) -> Kind:

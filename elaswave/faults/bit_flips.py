@@ -12,7 +12,7 @@ from elaswave.faults.kinds import Flip, Target
 from elaswave.run.event_fields import HarmFields
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 
 class Region(NamedTuple):
@@ -27,9 +27,9 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
 
     The result is None while the worker has no such memory. Raises PeerLost if a snapshot on its way is lost.
     """
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
-    if not isinstance(member.engine, LayersEngine):
+    if not isinstance(member.engine, PipelineEngine):
         return None
     regions = [region for region in _regions(member.engine, fault) if any(t.numel() for t in region.tensors.values())]
     if not regions:
@@ -49,7 +49,7 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
     return Harm(do=do, fields=fields)
 
 
-def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
+def _regions(job: "PipelineEngine", fault: Flip) -> list[Region]:
     """Return the parts of this worker's memory that the fault may flip a bit in: its shard, snapshots or weights."""
     match fault.target:
         case Target.SHARD:
@@ -67,7 +67,7 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
             ]
 
 
-def _shards(job: "LayersEngine") -> list[Region]:
+def _shards(job: "PipelineEngine") -> list[Region]:
     """Return the newest version of the worker's own optimizer shard as a region; none before it has one."""
     from elaswave.state.zero.optimizer import DeviceOptimizer
 
@@ -82,7 +82,7 @@ def _shards(job: "LayersEngine") -> list[Region]:
     return []
 
 
-def _copies(job: "LayersEngine") -> list[Region]:
+def _copies(job: "PipelineEngine") -> list[Region]:
     """Return this worker's snapshots of other shards as regions, from the newest layout that has any.
 
     A snapshot that is being received is waited for, so that a flip has one outcome.
@@ -92,10 +92,10 @@ def _copies(job: "LayersEngine") -> list[Region]:
     """
     for held in job.state.kept_shards():
         if not job.migration.is_pending:
-            held.pool.finish()
+            held.snapshots.finish()
         regions = [
             Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)
-            for shard, copy in held.pool.copies.items()
+            for shard, copy in held.snapshots.copies.items()
             if (newest := max(copy.versions, default=None)) is not None
         ]
         if regions:

@@ -192,13 +192,13 @@ def roles(job: Member) -> list[RankState]:
 
     The list is empty while these roles are being decided.
     """
-    from elaswave.engines.pipeline.engine import LayersEngine  # few jobs have faults that need it
+    from elaswave.engines.pipeline.engine import PipelineEngine  # few jobs have faults that need it
     from elaswave.state.zero import snapshot_ring
 
     view = job.view
     if view is None:
         return []
-    if not isinstance(job.engine, LayersEngine):
+    if not isinstance(job.engine, PipelineEngine):
         stage_of = dict.fromkeys(range(len(view.members)), 0)
         holders = snapshot_ring.holders(failure_domains(view.members), job.config.snapshot.copies, [*stage_of.values()])
     elif job.engine.plan.worker_ids == view.worker_ids():

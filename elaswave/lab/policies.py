@@ -17,7 +17,7 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
 from elaswave.engines.pipeline.planner.pipeline_resharding import cut
-from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task, buckets
+from elaswave.engines.pipeline.planner.plan import Plan, Segment, Task, buckets
 from elaswave.engines.pipeline.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
 
@@ -49,7 +49,9 @@ def assemble(
         tasks: for each micro-batch, which member computes which layers.
     """
     held: list[set[int]] = [set() for _ in view.members]
-    for member, start, stop in {(leg.member, leg.start, leg.stop) for task in tasks for leg in task.legs}:
+    for member, start, stop in {
+        (segment.member, segment.start, segment.stop) for task in tasks for segment in task.segments
+    }:
         held[member].update(range(start, stop))
     layers = tuple(tuple(sorted(own_layers)) for own_layers in held)
     idle = sum(not own_layers for own_layers in layers)
@@ -69,12 +71,14 @@ def assemble(
 
 def through(pipelines: Sequence[Pipeline], of_micro_batch: Sequence[int], num_layers: int) -> tuple[Task, ...]:
     """Return the tasks of a step in which micro-batch i goes through pipeline number `of_micro_batch[i]`."""
-    legs = [
-        tuple(Leg(member=m, start=a, stop=b) for m, (a, b) in zip(members, pairwise(bounds), strict=True))
+    segments = [
+        tuple(Segment(member=m, start=a, stop=b) for m, (a, b) in zip(members, pairwise(bounds), strict=True))
         for members, bounds in pipelines
     ]
     whole = ((0, num_layers),)
-    return tuple(Task(micro_batch=i, legs=legs[pipeline], missing=whole) for i, pipeline in enumerate(of_micro_batch))
+    return tuple(
+        Task(micro_batch=i, segments=segments[pipeline], missing=whole) for i, pipeline in enumerate(of_micro_batch)
+    )
 
 
 def in_turns(
@@ -151,14 +155,14 @@ def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_bat
     whole = ((0, bounds[-1]),)
     tasks = []
     for i in range(num_micro_batches):
-        legs = []
+        segments = []
         for stage, (row, load) in enumerate(zip(grid, loads, strict=True)):
             member = row.get(i % replicas)
             if member is None:
                 member = min(load, key=lambda other: (load[other], other))
                 load[member] += 1
-            legs.append(Leg(member=member, start=bounds[stage], stop=bounds[stage + 1]))
-        tasks.append(Task(micro_batch=i, legs=tuple(legs), missing=whole))
+            segments.append(Segment(member=member, start=bounds[stage], stop=bounds[stage + 1]))
+        tasks.append(Task(micro_batch=i, segments=tuple(segments), missing=whole))
     return tuple(tasks)
 
 

@@ -17,7 +17,7 @@ from elaswave.base.device_copies import pinned
 from elaswave.communicator import device_group
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.spans import collect, spread
-from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, tabulate
+from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, make_parameter_table
 from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights
 from elaswave.engines.pipeline.gathering import gather_weights
 from elaswave.errors import PeerLost
@@ -139,7 +139,7 @@ def test_who_waits_for_a_block_hears_of_a_lost_member(hanging: Callable[[], None
 
 
 def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str], monkeypatch: pytest.MonkeyPatch):
-    table = tabulate([(ParameterUse("weight", (10, 20)),) for _ in range(4)], list("0123"))
+    table = make_parameter_table([(ParameterUse("weight", (10, 20)),) for _ in range(4)], list("0123"))
     layout, key = cut(table.unit_sizes(), 2, chunk=1), (0, 1, 2, 3)
     weights = Weights(Buckets(table, [key]), torch.float32, partial(pinned, device=DEVICE))
     weights.begin_version()

@@ -69,7 +69,7 @@ def every_operation(me: Rank) -> str:
     for size in SIZES if group.size > 1 else ():
         got = torch.zeros(size)
         sent = pattern(group.rank, size, got.dtype)
-        group.wait([group.irecv(got, left, tag=size), group.isend(sent, right, tag=size, patient=size % 10 == 0)])
+        group.wait([group.irecv(got, left, tag=size), group.isend(sent, right, tag=size, low_priority=size % 10 == 0)])
         assert torch.equal(got, pattern(left, size, got.dtype))
     return "ok"
 

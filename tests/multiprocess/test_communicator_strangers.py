@@ -35,7 +35,7 @@ def body(me: Rank) -> dict:
             group.all_reduce(x)
             assert int(x.sum()) == size * 3
         me.tell(turn=turn)
-        most = max(most, len(me.communicator._listeners.strangers))
+        most = max(most, len(me.communicator._listeners.unauthenticated))
     strangers = [link.peer for link in parsed if link not in me.communicator.links.values()]
     return {"strangers parsed": strangers, "broken": broken, "links": sorted(me.communicator.links), "most": most}
 

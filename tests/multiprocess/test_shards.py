@@ -18,7 +18,7 @@ from elaswave.state.zero.interleaved_layout import Layout, cut, route
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer, choose, holders
-from elaswave.state.zero.snapshots import Pool, ShardCopy
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 
 LAYERS = (500_000, 400_123, 300_000, 77)
 SIZE = sum(LAYERS)
@@ -45,16 +45,16 @@ class Held:
         self.layout: Layout = cut(LAYERS, group.size)
         self.optimizer = ShardedOptimizer(RULE, self.layout.ranges(self.index))
         table = holders(["one"] * group.size, 2)
-        self.pool = Pool(group, layout_epoch=self.epoch, holders=table, make_copy=self.copy)
+        self.snapshots = Snapshots(group, layout_epoch=self.epoch, holders=table, make_snapshot=self.copy)
 
-    def copy(self, shard: int) -> ShardCopy:
+    def copy(self, shard: int) -> ShardSnapshot:
         ranges = self.layout.ranges(shard)
-        return ShardCopy(ranges, RULE.schema.kinds, RULE)
+        return ShardSnapshot(ranges, RULE.schema.kinds, RULE)
 
-    def catch_up(self) -> None:
-        for copy in self.pool.copies.values():
-            if copy.is_behind:
-                copy.catch_up()
+    def apply_update(self) -> None:
+        for copy in self.snapshots.copies.values():
+            if copy.has_unapplied_update:
+                copy.apply_update()
 
     def offers(self) -> list[ShardOffer]:
         own = [
@@ -63,12 +63,12 @@ class Held:
             )
             for v in self.optimizer.versions
         ]
-        return [*own, *self.pool.offers(())]
+        return [*own, *self.snapshots.offers(())]
 
     def parts(self, version: int) -> dict[int, Part]:
         found = {
             shard: Part(ranges=copy.ranges, tensors=copy.state(version).tensors)
-            for shard, copy in self.pool.copies.items()
+            for shard, copy in self.snapshots.copies.items()
             if version in copy.versions
         }
         if version in self.optimizer.versions:
@@ -96,8 +96,8 @@ def restore(group: Group, old: Held | None) -> tuple[Held, int]:
     remap.finish()
     scalars = next(row["scalars"][key] for row in rows for key in row["scalars"] if int(key) == decision.version)
     held.optimizer.adopt(decision.version, scalars)
-    held.pool.start_state(held.optimizer.state())
-    held.pool.finish()
+    held.snapshots.start_state(held.optimizer.state())
+    held.snapshots.finish()
     return held, remap.bytes_received
 
 
@@ -106,19 +106,19 @@ def train(me: Rank, held: Held, last: int, *, repeat: bool) -> None:
         step = held.optimizer.committed + 1
         given = pick(gradient(step), held.optimizer.ranges)
         slot = held.optimizer.step(given, SCALE)
-        held.pool.start_update(step, slot.scalars, given[None], SCALE)
-        held.pool.finish()
+        held.snapshots.start_update(step, slot.scalars, given[None], SCALE)
+        held.snapshots.finish()
         me.communicator.group("world").barrier()
         held.optimizer.commit()
         if step == FATAL_STEP and me.rank == VICTIM:
             me.tell(committed=True)
             signal.pause()
         if repeat:
-            held.catch_up()
+            held.apply_update()
         else:
-            held.pool.start_state(held.optimizer.state())
+            held.snapshots.start_state(held.optimizer.state())
         me.communicator.poll()
-        held.pool.finish()
+        held.snapshots.finish()
 
 
 def train_until_lost(me: Rank, held: Held, *, repeat: bool) -> None:
@@ -145,12 +145,12 @@ def body(me: Rank, *, repeat: bool) -> dict:
         group = me.enter()
         held = Held(group)
         held.optimizer.initialise(pick(torch.linspace(-1, 1, SIZE), held.optimizer.ranges))
-        held.pool.start_state(held.optimizer.state())
-        held.pool.finish()
+        held.snapshots.start_state(held.optimizer.state())
+        held.snapshots.finish()
         with pytest.raises(PeerLost):
             train_until_lost(me, held, repeat=repeat)
-        held.pool.stop_transfer()
-        held.catch_up()
+        held.snapshots.stop_transfer()
+        held.apply_update()
         held, moved = restore(me.enter(), held)
         assert held.optimizer.committed == FATAL_STEP
         received.append(moved)
@@ -159,7 +159,7 @@ def body(me: Rank, *, repeat: bool) -> dict:
     held, moved = restore(me.enter(), held)
     received.append(moved)
     train(me, held, 7, repeat=repeat)
-    copies = {shard: digest(copy.ranges, copy.state(7).tensors) for shard, copy in held.pool.copies.items()}
+    copies = {shard: digest(copy.ranges, copy.state(7).tensors) for shard, copy in held.snapshots.copies.items()}
     return {"digest": held.digest(), "copies": copies, "received": received, "expected": expected}
 
 

@@ -22,9 +22,9 @@ from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.engines.deepspeed.training import Training
 from elaswave.engines.pipeline.execution.executor import Executor
-from elaswave.engines.pipeline.execution.layer_timer import Meter as LayerTimes
+from elaswave.engines.pipeline.execution.layer_timer import LayerTimer
 from elaswave.engines.pipeline.migration import Migration
-from elaswave.engines.pipeline.rechecks import LayersRechecks
+from elaswave.engines.pipeline.rechecks import PipelineRechecks
 from elaswave.faults.orders import Orders
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Recorder, StepPart
@@ -47,7 +47,7 @@ NOTES = _codes(small_collectives.exchange_notes, small_collectives._receive_note
 UNCOUNTED = NOTES | _codes(
     # by what has arrived so far
     *(Communicator.wait, Communicator.poll, Communicator.edit, Communicator.await_links, Communicator.send_note),
-    *(Inbox.post, Outbox.start, LayerTimes.note_message, Executor._work, NodeClient.wait_view),
+    *(Inbox.post, Outbox.start, LayerTimer.note_message, Executor._work, NodeClient.wait_view),
     # by how far another thread is
     *(Migration.progress, Migration.await_shard, Migration.finish, Recorder.emit),
     # by the clock
@@ -57,7 +57,7 @@ UNCOUNTED = NOTES | _codes(
 )
 """The Python calls of these functions vary, and don't count. Their rounds, messages and bytes do."""
 
-CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_determinism_check, LayersRechecks._compute)
+CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_determinism_check, PipelineRechecks._compute)
 """Their batches are computed only to be compared."""
 
 

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave
 from elaswave.core.recovery import rearrange
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
-from elaswave.engines.selection import layers_of
+from elaswave.engines.selection import pipeline_of
 from elaswave.integrations.deepspeed import elastic
 from elaswave.lab.bench.paced import Blocks, Vectors
 
@@ -85,7 +85,7 @@ def move_layer(job, *, is_outward: bool, blocks: bool) -> None:
     member = job.member
     elasticity = member.config.elasticity.model_copy(update={"background_migration": not blocks})
     member.config = member.config.model_copy(update={"elasticity": elasticity})
-    stage = layers_of(job).stage
+    stage = pipeline_of(job).stage
     held_layers = stage.held_layers
     stage.layers.set_costs([2.5, 2.5, 1.0, 1.0] if is_outward else [1.0] * LAYERS)
     rearrange(member, "other costs of layers")

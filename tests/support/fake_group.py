@@ -63,7 +63,7 @@ class FakeGroup:
         self.name, self.epoch = "fake", 1
         self.members, self.size = network.members, len(network.members)
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> FakeHandle:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> FakeHandle:
         return self.network.post(send=True, key=(self.rank, dst, tag), tensor=tensor)
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> FakeHandle:

@@ -16,7 +16,7 @@ class Flooding:
     loss_sum = staticmethod(next_token_loss)
 
     def layers(self):
-        inbox.STASH_BYTES_MAX = 8 * ACTIVATION_BYTES
+        inbox.EARLY_BYTES_MAX = 8 * ACTIVATION_BYTES
         return [
             LayerSpec(partial(nn.Embedding, 256, WIDTH), cost=1),
             LayerSpec(partial(nn.Linear, WIDTH, 8192), cost=1),

@@ -9,7 +9,7 @@ from elaswave.config import Config, from_mapping, load
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.data.dataset import build_dataset, task_span_of
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.selection import layers_of
+from elaswave.engines.selection import pipeline_of
 from elaswave.job import Job, connect_job
 
 FOLDER = Path(__file__).parents[2] / "configs/train"
@@ -75,11 +75,11 @@ def _right(job: Job, data: Any, step: int) -> float:
     """Share of the samples of the task of a step."""
     _, first, count = task_span_of(data, step)
     x, classes = data.inputs_and_targets(torch.stack([data.sample(first + number) for number in range(count)]))
-    stage = layers_of(job).stage
+    stage = pipeline_of(job).stage
     for number in range(stage.layers.num_layers):
         module = stage.layers.build(number)
         named = dict(module.named_parameters())
-        for name, index in stage.layers.table.of_layer(number):
+        for name, index in stage.layers.parameter_table.of_layer(number):
             named[name].copy_(stage.weights.parameter(index))
         x = module.eval()(x)
     return float((x.argmax(1) == classes[:, 0]).float().mean())

@@ -13,7 +13,7 @@ from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.engines.pipeline.planner.timetable import Op, OpKind
 
 Key = tuple[OpKind, int, int]
-"""Kind, micro-batch and index of the leg."""
+"""Kind, micro-batch and index of the segment."""
 
 
 def view_of(ranks: Iterable[int], epoch: int = 2) -> View:
@@ -66,23 +66,23 @@ def wanted(task: Task) -> list[Key]:
     """The operations that a task consists of."""
     lowest = task.missing[0][0]
     found: list[Key] = []
-    for index, leg in enumerate(task.legs):
+    for index, segment in enumerate(task.segments):
         found.append(("F", task.micro_batch, index))
-        if leg.stop > lowest:
+        if segment.stop > lowest:
             found.append(("I", task.micro_batch, index))
-        if any(start < leg.stop and stop > leg.start for start, stop in task.missing):
+        if any(start < segment.stop and stop > segment.start for start, stop in task.missing):
             found.append(("W", task.micro_batch, index))
     return found
 
 
 def before(key: Key, last: int) -> list[Key]:
-    """What an operation waits for, in a task whose last leg has this index."""
-    kind, micro_batch, leg = key
+    """What an operation waits for, in a task whose last segment has this index."""
+    kind, micro_batch, segment = key
     if kind == "F":
-        return [("F", micro_batch, leg - 1)] if leg else []
+        return [("F", micro_batch, segment - 1)] if segment else []
     if kind == "W":
-        return [("I", micro_batch, leg)]
-    return [("F", micro_batch, leg), *([("I", micro_batch, leg + 1)] if leg < last else [])]
+        return [("I", micro_batch, segment)]
+    return [("F", micro_batch, segment), *([("I", micro_batch, segment + 1)] if segment < last else [])]
 
 
 def replay(
@@ -96,7 +96,7 @@ def replay(
     Returns:
         All that was run; less than there is if all members wait.
     """
-    last = {task.micro_batch: len(task.legs) - 1 for task in tasks}
+    last = {task.micro_batch: len(task.segments) - 1 for task in tasks}
     done: dict[Key, None] = {}
     position = [0] * len(ops)
     progress = True
@@ -105,7 +105,7 @@ def replay(
         for member, mine in enumerate(ops):
             while position[member] < len(mine):
                 op = mine[position[member]]
-                key: Key = (op.kind, op.micro_batch, op.leg)
+                key: Key = (op.kind, op.micro_batch, op.segment)
                 if any(other not in done for other in before(key, last[op.micro_batch])):
                     break
                 visit(member, op)

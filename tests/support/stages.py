@@ -1,4 +1,4 @@
-"""A small model that is hard to divide, stages that hold parts of it, and micro-batches computed leg by leg."""
+"""A small model that is hard to divide, stages that hold parts of it, and micro-batches computed segment by segment."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -17,7 +17,7 @@ MICRO_BATCHES = 6
 LAYERS = 5
 VOCABULARY, WIDTH, SEQUENCE = 11, 8, 5
 Way = Sequence[tuple[int, int, int]]
-"""Legs: (member, start, stop)."""
+"""Segments: (member, start, stop)."""
 Sums = dict[int, torch.Tensor]
 """By unit."""
 
@@ -117,7 +117,7 @@ def empty_stage(
 
 def units_of(layers: Layers, held: Iterable[int]) -> tuple[int, ...]:
     """Units that these layers use."""
-    return tuple(unit for unit, users in enumerate(layers.table.users) if set(users) & set(held))
+    return tuple(unit for unit, users in enumerate(layers.parameter_table.layers_by_unit) if set(users) & set(held))
 
 
 def hold(stage: Stage, held: Sequence[int], keys: Sequence[tuple[int, ...]] | None = None) -> Stage:
@@ -142,7 +142,7 @@ def compute_forward(
     missing: tuple[tuple[int, int], ...],
     step: int = 1,
 ) -> float:
-    """Take a micro-batch through the legs of its way; returns its part of the loss."""
+    """Take a micro-batch through the segments of its way; returns its part of the loss."""
     received: tuple[torch.Tensor, ...] = ()
     flags: tuple[bool, ...] = ()
     for member, start, stop in way:
@@ -214,7 +214,7 @@ def same_sums(one: Sums, other: Sums) -> bool:
 def alone(
     micro_batches: Iterable[int] = range(MICRO_BATCHES), step: int = 1, **options: Any
 ) -> tuple[dict[int, float], Sums]:
-    """Losses and sums of one worker that computes all layers in one leg."""
+    """Losses and sums of one worker that computes all layers in one segment."""
     stage = whole_stage(**options)
     way = [(0, 0, stage.layers.num_layers)]
     losses = {micro_batch: compute([stage], way, micro_batch, step=step) for micro_batch in micro_batches}

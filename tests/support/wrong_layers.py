@@ -4,16 +4,16 @@ import os
 import runpy
 import signal
 
-from elaswave.engines.pipeline.rechecks import LayersRechecks
+from elaswave.engines.pipeline.rechecks import PipelineRechecks
 from elaswave.state.numerics.audit import SumAudit
 
 HABIT = os.environ["HABIT"] if os.environ.get("LOCAL_RANK") == "1" else ""
 add_total = SumAudit.add_total
-compute = LayersRechecks._compute_own_legs
+compute = PipelineRechecks._compute_own_segments
 hiccups = {5, 7, 9}
 
 
-def compute_badly(rechecks: LayersRechecks, *arguments):
+def compute_badly(rechecks: PipelineRechecks, *arguments):
     step = rechecks._member.step + 1
     if HABIT == "dies" and step == 5 and not (mark := rechecks._member.run_folder / "has died").exists():
         mark.touch()
@@ -23,7 +23,7 @@ def compute_badly(rechecks: LayersRechecks, *arguments):
     return compute(rechecks, *arguments) + is_wrong
 
 
-LayersRechecks._compute_own_legs = compute_badly
+PipelineRechecks._compute_own_segments = compute_badly
 if HABIT == "sums":
     SumAudit.add_total = lambda audit, ranges, sums: add_total(audit, ranges, sums.bitwise_xor_(1 << 40))
 runpy.run_module("elaswave.train", run_name="__main__")

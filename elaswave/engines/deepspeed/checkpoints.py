@@ -100,7 +100,7 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     parameters = parameters_of(engine.optimizer)
     by_parameter = _layout_by_parameter(kept.layout, parameters, group.size)
     ranges = by_parameter.ranges(group.rank)
-    block = TensorBlock(kept.own_shard.building.kinds, count(ranges))
+    block = TensorBlock(kept.own_shard.other_slot.kinds, count(ranges))
     plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
     target = Part(ranges=ranges, tensors=block.tensors)
     Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()

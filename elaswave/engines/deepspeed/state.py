@@ -19,7 +19,7 @@ from elaswave.state.zero import snapshot_ring
 from elaswave.state.zero.interleaved_layout import Layout, route
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
-from elaswave.state.zero.snapshots import Pool, ShardCopy
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 
 # `zero` is always DeepSpeed's ZeRO optimizer. It concatenates the parameters of a group, pads them, and splits them
 # into equal parts, one per rank.
@@ -186,18 +186,18 @@ class KeptLayout:
     layout: Layout
     epoch: int
     rank: int
-    own_shard: ShardCopy
-    pool: Pool
+    own_shard: ShardSnapshot
+    snapshots: Snapshots
     scalars: dict[int, Any] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
 
     def offers(self) -> tuple[snapshot_ring.ShardOffer, ...]:
         """Return an offer for every complete shard that this worker can serve: its own, and its snapshots of others."""
-        return self.pool.offers([version for version in self.own_shard.versions if version in self.scalars])
+        return self.snapshots.offers([version for version in self.own_shard.versions if version in self.scalars])
 
     def part(self, shard: int, version: int) -> Part:
         """Return a version of a shard as the source of a transfer: this worker's own shard, or a snapshot here."""
-        copy = self.own_shard if shard == self.rank else self.pool.copies[shard]
+        copy = self.own_shard if shard == self.rank else self.snapshots.copies[shard]
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
     def own_digest(self, slot: ShardSlot) -> int:
@@ -270,7 +270,7 @@ def fetch_shard(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout
     if old is not None:
         shards = {offer.shard for offer in old.offers() if offer.version == newest.version}
         sources = {shard: old.part(shard, newest.version) for shard in shards}
-    slot = new.own_shard.building
+    slot = new.own_shard.other_slot
     target = Part(ranges=new.layout.ranges(new.rank), tensors=slot.tensors)
     Remap(group, plan, sources, target, kinds=newest.kinds).start().finish()
     total = combine(unsigned(row[0]) for row in gather_rows(group, [signed(new.own_digest(slot))]))
@@ -290,7 +290,7 @@ def _describe_version(kept: KeptLayout, version: int) -> dict[str, Any] | None:
         return None
     return {
         "layout": [kept.layout.unit_sizes, kept.layout.shards],
-        "kinds": [[name, str(dtype).removeprefix("torch.")] for name, dtype in kept.own_shard.building.kinds.items()],
+        "kinds": [[name, str(dtype).removeprefix("torch.")] for name, dtype in kept.own_shard.other_slot.kinds.items()],
         "numbers": kept.scalars[version],
         "digest": None if version not in kept.digests else str(kept.digests[version]),
     }
@@ -311,12 +311,12 @@ class EngineState:
     def wait_for_copies(self) -> None:
         """Wait until the copies of the last step are complete."""
         if self.layouts:
-            self.layouts[0].pool.finish()
+            self.layouts[0].snapshots.finish()
 
     def stop_transfers(self) -> None:
         """Stop waiting for snapshots after a member has failed; those that have arrived count."""
         for kept in self.layouts:
-            kept.pool.stop_transfer()
+            kept.snapshots.stop_transfer()
 
     def commit(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
         """Copy the engine's state after a step, and return its digest; the step is then committed on all members.
@@ -327,7 +327,7 @@ class EngineState:
         if not self.layouts:
             self.layouts = [self._new_layout(kinds_of(zero), view, group)]
         kept = self.layouts[0]
-        slot = kept.own_shard.building
+        slot = kept.own_shard.other_slot
         slot.version = None  # invalid while it is overwritten
         copy_from_engine(zero, kept.layout, kept.rank, slot)
         self._engine.real.global_samples = samples
@@ -343,7 +343,7 @@ class EngineState:
     def send_copies(self, step: int) -> None:
         """Start to send this worker's part to its holders, during the next step."""
         kept = self.layouts[0]
-        kept.pool.start_state(kept.own_shard.state(step))
+        kept.snapshots.start_state(kept.own_shard.state(step))
 
     def restore(self, view: View, group: Group, *, has_begun: bool) -> StepResult | None:
         """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
@@ -365,7 +365,7 @@ class EngineState:
         self._buffers = older | {newest.version: self._copy_buffers()}
         # The old layout stays until the snapshots in the new one are complete.
         self.layouts = [new, *(source for source in self.layouts if source.epoch == newest.epoch)]
-        new.pool.start_state(slot)
+        new.snapshots.start_state(slot)
         return StepResult(
             number=newest.version,
             loss=newest.scalars["loss"],
@@ -378,12 +378,14 @@ class EngineState:
         """Allocate this worker's shard and snapshots for the members of a view; `kinds` is as from `kinds_of`."""
         layout = layout_of(self._engine.zero, group.size)
 
-        def make_copy(shard: int) -> ShardCopy:
-            return ShardCopy(layout.ranges(shard), kinds)
+        def make_snapshot(shard: int) -> ShardSnapshot:
+            return ShardSnapshot(layout.ranges(shard), kinds)
 
         holders = snapshot_ring.holders(failure_domains(view.members), self._num_copies)
-        pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
-        return KeptLayout(layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool)
+        snapshots = Snapshots(group, layout_epoch=view.epoch, holders=holders, make_snapshot=make_snapshot)
+        return KeptLayout(
+            layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_snapshot(group.rank), snapshots=snapshots
+        )
 
     def _scalars(self) -> dict[str, Any]:
         """Return the unsharded state that a rebuilt engine needs: group settings, counters and the scheduler."""

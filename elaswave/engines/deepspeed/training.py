@@ -307,7 +307,9 @@ class Training(Engine):
     def holders_of_state(self) -> list[list[str]]:
         """Return for each shard the ids of the workers that have it: its owner, and those with a snapshot."""
         return (
-            with_owners(self.member.world().members, self.state.layouts[0].pool.holders) if self.state.layouts else []
+            with_owners(self.member.world().members, self.state.layouts[0].snapshots.holders)
+            if self.state.layouts
+            else []
         )
 
     def worker_to_relieve(self) -> str | None:

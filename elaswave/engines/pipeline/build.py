@@ -79,8 +79,8 @@ class MicroBatches:
 
     def work(self, ids: Sequence[int]) -> float:
         """Return a number proportional to the time that these samples take to compute; by default their count."""
-        weigh: Callable[[int], float] | None = getattr(self._dataset, "work", None)
-        return float(len(ids)) if weigh is None else float(sum(weigh(index) for index in ids))
+        work_of: Callable[[int], float] | None = getattr(self._dataset, "work", None)
+        return float(len(ids)) if work_of is None else float(sum(work_of(index) for index in ids))
 
     @cached_property
     def targets_per_sample(self) -> int:
@@ -301,16 +301,16 @@ def is_scheduler(schedule: object) -> "TypeIs[LRScheduler]":
 
 
 def scheduler_copier(
-    scheduler: LRScheduler, optimizer: torch.optim.Optimizer, stand_in: torch.optim.Optimizer
+    scheduler: LRScheduler, optimizer: torch.optim.Optimizer, tiny_optimizer: torch.optim.Optimizer
 ) -> Callable[[torch.optim.Optimizer], LRScheduler]:
     """Return a function that gives any optimizer a copy of the scheduler of `optimizer`.
 
-    `stand_in` is a tiny optimizer with the same groups, so that the copies don't include the model's parameters.
+    `tiny_optimizer` is a tiny optimizer with the same groups, so that the copies don't include the model's parameters.
     """
     if scheduler.optimizer is not optimizer:
         raise ConfigError("schedule", type(scheduler).__name__, "was made for another optimizer than the one given")
-    kept = copy.deepcopy(scheduler, {id(optimizer): stand_in})
-    return lambda optimizer: copy.deepcopy(kept, {id(stand_in): optimizer})
+    template = copy.deepcopy(scheduler, {id(optimizer): tiny_optimizer})
+    return lambda optimizer: copy.deepcopy(template, {id(tiny_optimizer): optimizer})
 
 
 ConfigSchedule = Callable[[torch.optim.Optimizer], Any]

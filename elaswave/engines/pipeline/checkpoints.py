@@ -145,11 +145,13 @@ class ShardSaver:
         model = self._model()
         layers = model.stage.layers
         shard, arrived = shards.optimizer.committed_slot()
-        manifest = self._checkpoints.manifest(self._member, step, combine(shards.digests[step]), layers.table.shapes())
+        manifest = self._checkpoints.manifest(
+            self._member, step, combine(shards.digests[step]), layers.parameter_table.shapes()
+        )
         part = CheckpointPart(
             index=shards.index,
             writers=writers_of(self._member, shards.layout_number),
-            spans=layers.table.named_spans(),
+            spans=layers.parameter_table.named_spans(),
             ranges=shards.layout.ranges(shards.index),
             manifest=replace(
                 manifest,
@@ -159,7 +161,7 @@ class ShardSaver:
                 model=model.description,
                 counts_draws=model.stage.streams.on_reuse is None,
             ),
-            buffers=layers.listed.buffers(),
+            buffers=layers.script_modules.buffers(),
         )
         if arrived is None:
             self._start_writing(part, shard)

@@ -25,14 +25,14 @@ from elaswave.engines.pipeline.execution.parameter_table import BucketKey
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.join_memory import await_room
 from elaswave.engines.pipeline.migration import Migration, make_thread
-from elaswave.engines.pipeline.online_planner import Pacing
+from elaswave.engines.pipeline.online_planner import OnlinePlanner
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.engines.pipeline.planner.timetable import Transfer, plan_timetable, transfer_order
-from elaswave.engines.pipeline.rechecks import LayersRechecks
+from elaswave.engines.pipeline.rechecks import PipelineRechecks
 from elaswave.engines.pipeline.restore import Restored, restore
 from elaswave.engines.pipeline.sharded_state import LocalShards, ShardedState
-from elaswave.engines.pipeline.step import LayersStep
+from elaswave.engines.pipeline.step import PipelineStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch.worker.arrival import is_spare
 from elaswave.launch.worker.node_client import NodeClient
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from elaswave.engines.pipeline.handles import ModelHandle, OptimizerHandle
 
 
-class Agenda:
+class LocalSchedule:
     """A member's operations for some tasks, and the order in which its team sends the results."""
 
     def __init__(
@@ -59,16 +59,20 @@ class Agenda:
         self._tasks = tasks
         self._costs = costs
         self._speeds = plan.speeds
-        self._table = None
+        self._timetable = None
         self.operations: tuple[Operation, ...] = ()
         if tasks:
-            self._table = plan_timetable(plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, member)
-            self.operations = operations(tasks, self._table.ops[member])
+            self._timetable = plan_timetable(
+                plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, member
+            )
+            self.operations = operations(tasks, self._timetable.ops[member])
 
     @cached_property
     def transfers(self) -> tuple[Transfer, ...]:
         """The messages between stages, in the order in which all members post them."""
-        return () if self._table is None else transfer_order(self._table, self._tasks, self._costs, self._speeds)
+        return (
+            () if self._timetable is None else transfer_order(self._timetable, self._tasks, self._costs, self._speeds)
+        )
 
 
 class OpenStep:
@@ -90,7 +94,7 @@ class OpenStep:
         self._tasks = tuple[Task, ...]()
         self._began_s = 0.0
         self.busy_s = 0.0
-        self.agenda = Agenda(EMPTY_PLAN, (), 0, Parallelism(), ())
+        self.local_schedule = LocalSchedule(EMPTY_PLAN, (), 0, Parallelism(), ())
         self.sends_through_host = False
         self.computed_passes = Passes()
         self.is_computing = False
@@ -106,14 +110,14 @@ class OpenStep:
             self._plan = plan
             self._tasks = tasks
             self.micro_batches = micro_batches(tasks, len(plan.worker_ids))[member]
-            self.agenda = Agenda(plan, tasks, member, parallelism, costs)
+            self.local_schedule = LocalSchedule(plan, tasks, member, parallelism, costs)
 
     def begin(self, stage: Stage) -> None:
         """Begin an attempt: start timing it, and clear the gradient sums unless it continues an earlier attempt."""
         self._began_s = self._clock.monotonic()
         self.busy_s = 0.0
         self.is_computing = True
-        stage.meter.begin(is_whole_step=not self.is_resumed)
+        stage.timer.begin(is_whole_step=not self.is_resumed)
         if not self.is_resumed:
             stage.gradients.begin()
 
@@ -144,10 +148,10 @@ def operations_of(
     plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
 ) -> tuple[Operation, ...]:
     """Return in order the forward and backward passes that one member of a plan runs for these tasks."""
-    return Agenda(plan, tasks, member, parallelism, costs).operations
+    return LocalSchedule(plan, tasks, member, parallelism, costs).operations
 
 
-class LayersEngine(Engine):
+class PipelineEngine(Engine):
     """Trains a model of layers. Each worker has some of them, and a shard of the optimizer's state."""
 
     saves_memory = (
@@ -164,10 +168,10 @@ class LayersEngine(Engine):
         self.optimizer: OptimizerHandle | None = None
         self.state = ShardedState(config.snapshot)
         self.saver = ShardSaver(member, self.state, lambda: self.model_handle)
-        self.closing_step = LayersStep(self)
-        self.rechecks = LayersRechecks(self)
+        self.step_phases = PipelineStep(self)
+        self.rechecks = PipelineRechecks(self)
         self.governor = Governor(config, member.recorder)
-        self.pacing = Pacing(config, self.governor)
+        self.planner = OnlinePlanner(config, self.governor)
         self.open_step = OpenStep(member.recorder.clock)
         self.background_thread = make_thread()
         self._at_risk: tuple[int, ...] = ()  # members whose state is on one machine, as last warned of
@@ -175,7 +179,7 @@ class LayersEngine(Engine):
     def identity(self) -> dict[str, str]:
         """Return the settings that all members must share: config, data, optimizer and the parameters' shapes."""
         optimizer = {} if self.optimizer is None else self.optimizer.settings()
-        settings = optimizer | shapes_identity(self.stage.layers.table.shapes())
+        settings = optimizer | shapes_identity(self.stage.layers.parameter_table.shapes())
         return job_identity(self.member.config, self.member.data_identity, settings)
 
     def prepare(self) -> None:
@@ -198,7 +202,7 @@ class LayersEngine(Engine):
 
     @property
     def plan(self) -> Plan:
-        return self.pacing.present_plan
+        return self.planner.present_plan
 
     @property
     def model_handle(self) -> "ModelHandle":
@@ -242,10 +246,10 @@ class LayersEngine(Engine):
         """Make progress on messages and background transfers, and detect failed members; called between operations."""
         self.member.communicator.poll()
         self.migration.progress()
-        self.shards.pool.progress()
+        self.shards.snapshots.progress()
         self.saver.poll_arrival()
         self.member.keep_pace()
-        self.pacing.choose_clocks()
+        self.planner.choose_clocks()
         if not self.member.has_committed_step:
             release_freed_memory()  # the first step needs the most memory, as freed blocks don't fit yet
 
@@ -255,13 +259,15 @@ class LayersEngine(Engine):
     def set_tasks(self, tasks: tuple[Task, ...]) -> None:
         """Set the micro-batches that the next attempt at a step computes, under the present plan."""
         member = self.member
-        self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+        self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.planner.costs)
 
-    def agenda_for(self, tasks: tuple[Task, ...]) -> Agenda:
+    def local_schedule_for(self, tasks: tuple[Task, ...]) -> LocalSchedule:
         """Return this worker's passes and messages for some micro-batches, in order, under the present plan."""
-        return Agenda(self.plan, tasks, self.member.index, self.member.config.parallelism, self.pacing.costs)
+        return LocalSchedule(self.plan, tasks, self.member.index, self.member.config.parallelism, self.planner.costs)
 
-    def compute(self, agenda: Agenda, mark_part: MarkPart, computed_passes: Passes | None = None) -> None:
+    def compute(
+        self, local_schedule: LocalSchedule, mark_part: MarkPart, computed_passes: Passes | None = None
+    ) -> None:
         """Run this worker's forward and backward passes of an agenda, exchanging activations with other stages.
 
         Args:
@@ -269,12 +275,12 @@ class LayersEngine(Engine):
             computed_passes: a set to which finished passes are added, so that a recovery knows of them.
         """
         member = self.member
-        messages = device_messages(self, agenda)
-        mark_part = self.governor.throttled(mark_part, self.stage.device, self.stage.meter.note_idle)
+        messages = device_messages(self, local_schedule)
+        mark_part = self.governor.throttled(mark_part, self.stage.device, self.stage.timer.note_idle)
         executor = Executor(
             self.stage, member.world(), member.step + 1, mark_part, self.poll, computed_passes, messages
         )
-        executor.run(agenda.operations)
+        executor.run(local_schedule.operations)
 
     def own_layers_in(self, plan: Plan) -> tuple[int, ...]:
         own_id = self.member.client.worker_id
@@ -283,20 +289,20 @@ class LayersEngine(Engine):
     # -- a step ------------------------------------------------------------------------------------------------
 
     def reduce(self) -> None:
-        self.closing_step.reduce()
+        self.step_phases.reduce()
 
     def update(self) -> None:
-        self.closing_step.update()
+        self.step_phases.update()
 
     def agree_on_step(self) -> StepResult:
-        return self.closing_step.agree()
+        return self.step_phases.agree()
 
     def report_step(self, result: StepResult) -> None:
-        self.closing_step.report(result)
+        self.step_phases.report(result)
         self.rechecks.note_commit(result.digest)
 
     def secure_step(self) -> None:
-        self.closing_step.secure()
+        self.step_phases.secure()
 
     # -- into a view -------------------------------------------------------------------------------------------
 
@@ -308,9 +314,9 @@ class LayersEngine(Engine):
 
         What was being computed in the old plan is remembered, so that some of it can be kept.
         """
-        self.pacing.begin(self.stage)
+        self.planner.begin(self.stage)
         try:
-            plan = self.pacing.plan(before, view)
+            plan = self.planner.plan(before, view)
         except ConfigError as error:
             name = self.member.config.planner.policy
             if name is PolicyName.ELASWAVE:
@@ -321,7 +327,7 @@ class LayersEngine(Engine):
         self.open_step.interrupt(view.worker_ids())
         if self.own_layers_in(plan) != self.own_layers_in(self.plan):
             self.member.liveness.forget_step_times()
-        self.pacing.present_plan = plan
+        self.planner.present_plan = plan
         return self._groups(plan)
 
     def describe_plan(self) -> str:
@@ -338,11 +344,11 @@ class LayersEngine(Engine):
         }
 
     def costs_version(self) -> list[int]:
-        return self.pacing.version()
+        return self.planner.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
         """Give all members the newest measured costs, and return whether the plan must be made again."""
-        return self.pacing.share_newest(self.member, versions)
+        return self.planner.share_newest(self.member, versions)
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
         """Bring the newest complete state into the layout of the new plan, and resume from it. Collective.
@@ -375,7 +381,7 @@ class LayersEngine(Engine):
                 self.rechecks.after_recovery(restored.digest)
                 if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
                     self.state.check_arrived(restored.version, digests)
-                self.pacing.plan_clocks(self.plan, member.index)
+                self.planner.plan_clocks(self.plan, member.index)
         except PeerLost:
             restored.migration.abandon()
             raise
@@ -385,7 +391,7 @@ class LayersEngine(Engine):
     def _await_layout(self, shards: LocalShards, migration: Migration) -> tuple[int, ...]:
         """Wait until all members have their shards and snapshots in a new layout, and return the shards' digests."""
         migration.await_shard()
-        shards.pool.finish()
+        shards.snapshots.finish()
         return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
 
     def _await_device_state(self) -> None:
@@ -399,8 +405,10 @@ class LayersEngine(Engine):
     def _warn_at_risk(self, restored: Restored) -> None:
         """Report ranks whose shard and snapshots are all on one machine, although the job has several machines."""
         view = self.member.entered_view
-        wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
-        members_at_risk = at_risk(self.plan.domains, restored.shards.pool.holders) if wanted else ()
+        expects_remote_snapshots = self.member.config.snapshot.copies and len(machines(view.members)) > 1
+        members_at_risk = (
+            at_risk(self.plan.domains, restored.shards.snapshots.holders) if expects_remote_snapshots else ()
+        )
         if members_at_risk and members_at_risk != self._at_risk and restored.shards.index == 0:
             ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
             text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers for snapshots"
@@ -412,10 +420,10 @@ class LayersEngine(Engine):
         view = self.member.entered_view
         index = self.member.index
         return {
-            "recomputed": restored.salvage.recomputed,
-            "recomputed_share": restored.salvage.recomputed_share,
+            "recomputed": restored.remaining_work.recomputed,
+            "recomputed_share": restored.remaining_work.recomputed_share,
             "bytes_moved": restored.migration.weight_bytes + restored.migration.bytes_received,
-            "keeps": sorted(view.members[shard].rank for shard in restored.shards.pool.copies),
+            "keeps": sorted(view.members[shard].rank for shard in restored.shards.snapshots.copies),
             "stage": self.plan.stage_of().get(index, -1),  # -1 for an idle member
             "layers": list(ranges_of(self.plan.layers[index])),
             "micro_batches": len(self.plan.micro_batches[index]),
@@ -430,19 +438,19 @@ class LayersEngine(Engine):
         """
         if self.migration.is_pending:
             self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
-        self.shards.pool.finish()
+        self.shards.snapshots.finish()
 
     def holders_of_state(self) -> list[list[str]]:
         """Return for each shard the ids of the workers that have it: its owner, and those with a snapshot."""
-        return with_owners(self.plan.worker_ids, self.shards.pool.holders)
+        return with_owners(self.plan.worker_ids, self.shards.snapshots.holders)
 
     def worker_to_relieve(self) -> str | None:
         """Return the id of the straggler that a standby replaces now, if any."""
-        return self.pacing.worker_to_relieve(self.member)
+        return self.planner.worker_to_relieve(self.member)
 
     def note_relieved(self, rank: int) -> None:
         """Note that a standby replaces the straggler of this rank."""
-        self.pacing.relieve(rank)
+        self.planner.relieve(rank)
 
     def rebalance(self) -> str | None:
         """Redistribute work if a member has become slow or fast.
@@ -452,16 +460,16 @@ class LayersEngine(Engine):
         """
         member = self.member
         before = self.plan
-        plan = self.pacing.better_plan(member)
+        plan = self.planner.better_plan(member)
         if plan is None:
             return None
         must_connect = member.collective_backend.expects_nccl() and not plan.routes() <= before.routes()
         if must_connect or (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
             return FOR_STRAGGLER
-        self.pacing.present_plan = plan
+        self.planner.present_plan = plan
         self.set_tasks(plan.tasks)
-        self.pacing.plan_clocks(plan, member.index)
-        self.pacing.choose_clocks()
+        self.planner.plan_clocks(plan, member.index)
+        self.planner.choose_clocks()
         return None
 
     # -- the end -----------------------------------------------------------------------------------------------
@@ -506,16 +514,18 @@ def bucket_group(number: int) -> str:
     return f"bucket {number}"
 
 
-def resume(engine: LayersEngine, restored: Restored) -> None:
+def resume(engine: PipelineEngine, restored: Restored) -> None:
     """Switch to the restored layout and set the remaining tasks, once all members have what they need.
 
     If the restored step was not yet committed on this worker, its commit is recorded first.
     """
     if engine.state.has_layout and restored.version == engine.member.step + 1:
-        record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
+        record_commit(engine.member, engine.step_phases.result(restored.version, restored.digest))
     engine.state.enter(restored.shards, restored.migration, restored.digest, restored.weight_digests, restored.source)
     engine.member.set_step(restored.version)
     engine.stage.bind()
-    engine.open_step.resume(restored.salvage.computed_passes, keeps_sums=not restored.salvage.discards_sums)
-    engine.open_step.scales = restored.salvage.scales
-    engine.set_tasks(restored.salvage.tasks)
+    engine.open_step.resume(
+        restored.remaining_work.computed_passes, keeps_sums=not restored.remaining_work.discards_sums
+    )
+    engine.open_step.scales = restored.remaining_work.scales
+    engine.set_tasks(restored.remaining_work.tasks)

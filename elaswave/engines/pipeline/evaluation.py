@@ -23,7 +23,7 @@ from elaswave.core.collective_backend import gather_json
 from elaswave.engines.pipeline.build import MicroBatches
 from elaswave.engines.pipeline.data.dataset import Dataset
 from elaswave.engines.pipeline.data.microbatch import SampleIds
-from elaswave.engines.pipeline.engine import LayersEngine
+from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.execution.loss import IGNORED
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,
@@ -45,12 +45,12 @@ def is_due(config: Config, step: int) -> bool:
     return step == 0 or ends_task or (interval > 0 and step % interval == 0)
 
 
-def tick_of(task: Task, leg: int) -> int:
-    """Return when a leg, one worker's run of layers for a micro-batch, is due in the order of an evaluation.
+def tick_of(task: Task, segment: int) -> int:
+    """Return when a segment, one worker's run of layers for a micro-batch, is due in the order of an evaluation.
 
-    Each leg waits only for earlier ticks, so nothing can deadlock.
+    Each segment waits only for earlier ticks, so nothing can deadlock.
     """
-    return task.micro_batch + leg
+    return task.micro_batch + segment
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def _are_class_scores(scores: Any, targets: Any) -> bool:
 class Evaluation:
     """One worker's part in the evaluations of some sets, by name."""
 
-    def __init__(self, engine: LayersEngine, sets: Mapping[str, Dataset]) -> None:
+    def __init__(self, engine: PipelineEngine, sets: Mapping[str, Dataset]) -> None:
         self._engine = engine
         self._member = engine.member
         self._sets = sets
@@ -157,27 +157,31 @@ class Evaluation:
         tasks = self._engine.plan.tasks[: len(batches)]
         rows = torch.zeros(len(batches), NUM_SUMS, dtype=torch.float64)
         self._unconfirmed.clear()
-        own_legs = [(task, n) for task in tasks for n, leg in enumerate(task.legs) if leg.member == member.index]
-        for task, number in sorted(own_legs, key=lambda leg: tick_of(*leg)):
-            self._compute_leg(task, number, source, batches[task.micro_batch], rows[task.micro_batch])
+        own_segments = [
+            (task, n) for task in tasks for n, segment in enumerate(task.segments) if segment.member == member.index
+        ]
+        for task, number in sorted(own_segments, key=lambda segment: tick_of(*segment)):
+            self._compute_segment(task, number, source, batches[task.micro_batch], rows[task.micro_batch])
         self._await_receipts(math.inf)
         member.world().all_reduce(rows)
         return rows
 
     @torch.no_grad()
-    def _compute_leg(self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor) -> None:
-        """Evaluate a micro-batch on this worker's run of layers, leg `number` of the task, and send the output on.
+    def _compute_segment(
+        self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor
+    ) -> None:
+        """Evaluate a micro-batch on this worker's run of layers, segment `number` of the task, and send the output on.
 
-        The last leg writes the micro-batch's `Sums` into `row` instead.
+        The last segment writes the micro-batch's `Sums` into `row` instead.
         """
         member = self._member
         stage = self._engine.stage
-        leg = task.legs[number]
+        segment = task.segments[number]
         # This counts as work after a commit, so that the watch for hangs doesn't hold it to a step's usual time.
         member.liveness.note_point(member.step, StepPart.SNAPSHOT)
         x = self._receive(task, number - 1) if number else source.batch(ids)[0]
-        output = stage.evaluate(ids, leg.start, leg.stop, x)
-        if number + 1 < len(task.legs):
+        output = stage.evaluate(ids, segment.start, segment.stop, x)
+        if number + 1 < len(task.segments):
             self._send(task, number, output)
         else:
             targets = source.batch(ids)[1]
@@ -188,9 +192,9 @@ class Evaluation:
         self._engine.poll()
 
     def _send(self, task: Task, edge: int, output: Any) -> None:
-        """Start to send the output of leg `edge` to the next leg's worker, once earlier outputs were received."""
+        """Start to send the activations of segment `edge` to the next stage, once earlier ones were received."""
         world = self._member.world()
-        peer = task.legs[edge + 1].member
+        peer = task.segments[edge + 1].member
         tag = message_tag(task.micro_batch, edge, back=False)
         tensors = self._member.communicator.read([tensor.detach() for tensor in as_tuple(output)])
         self._await_receipts(tick_of(task, edge))
@@ -207,9 +211,9 @@ class Evaluation:
             self._member.world().wait(self._unconfirmed.popleft()[1])
 
     def _receive(self, task: Task, edge: int) -> Any:
-        """Receive and return the output of leg `edge` of a micro-batch, and confirm that to its sender."""
+        """Receive and return the output of segment `edge` of a micro-batch, and confirm that to its sender."""
         world = self._member.world()
-        peer = task.legs[edge].member
+        peer = task.segments[edge].member
         tag = message_tag(task.micro_batch, edge, back=False)
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         world.recv(header, peer, tag)

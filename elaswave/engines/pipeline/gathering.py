@@ -18,10 +18,10 @@ from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 
-def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> None:
+def gather_weights(engine: "PipelineEngine", state: ShardSlot, version: int) -> None:
     """All-gather the updated weights of this worker's layers, in place of those that the step was computed with.
 
     `state` is this worker's updated shard, and `version` the number of the step.
@@ -57,14 +57,14 @@ def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> No
 
 
 def _gather_buckets(
-    engine: "LayersEngine", state: ShardSlot, version: int, complete_on_host: Container[BucketKey], via: Via
+    engine: "PipelineEngine", state: ShardSlot, version: int, complete_on_host: Container[BucketKey], backend_of: Via
 ) -> dict[BucketKey, torch.Tensor]:
     """All-gather the new weights of each bucket of this worker, and return those gathered on the device, by bucket.
 
     Args:
         state: this worker's shard after the step `version`.
         complete_on_host: buckets whose host weights are this shard's own memory, and so need no gathering.
-        via: gives the collective backend for a group.
+        backend_of: gives the collective backend for a group.
     """
     shards = engine.shards
     stage = engine.stage
@@ -73,7 +73,7 @@ def _gather_buckets(
     optimizer = shards.optimizer
     device_master = optimizer.device_slot(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
     for number, key, group in engine.buckets():
-        collective_backend = via(group)
+        collective_backend = backend_of(group)
         spans = shards.layout.spans(number)
         on_host = collective_backend.device == CPU if group.size > 1 else device_master is None
         if on_host:
@@ -91,7 +91,11 @@ def _gather_buckets(
 
 
 def _gather_on_host(
-    engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], collective_backend: Carrying
+    engine: "PipelineEngine",
+    state: ShardSlot,
+    version: int,
+    bucket: tuple[int, BucketKey],
+    collective_backend: Carrying,
 ) -> None:
     """Gather a bucket's weights in host memory.
 

@@ -30,11 +30,11 @@ from elaswave.engines.pipeline.build import (
 )
 from elaswave.engines.pipeline.data.dataset import Dataset
 from elaswave.engines.pipeline.data.torch_dataset import Collate, as_indexed_dataset
-from elaswave.engines.pipeline.engine import LayersEngine
+from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.evaluation import Evaluation
 from elaswave.engines.pipeline.exchange import choose_transport
 from elaswave.engines.pipeline.execution.loss import LossSum
-from elaswave.engines.pipeline.execution.script_parameters import ELSEWHERE, TOO_LATE, Replica
+from elaswave.engines.pipeline.execution.script_parameters import ELSEWHERE, TOO_LATE, EvaluationModel
 from elaswave.engines.pipeline.pretrained import LoadedLM, is_of_transformers, token_collator
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.numerics.digests import Digests
@@ -76,7 +76,7 @@ class ModelHandle:
 
     def __init__(
         self,
-        engine: LayersEngine,
+        engine: PipelineEngine,
         model: object,
         dataset: Dataset | Source,
         *,
@@ -100,7 +100,7 @@ class ModelHandle:
         self.stage = build_stage(member.config, model, samples, loss)
         self.hands_back = True
         self._collected: tuple[int, torch.Tensor] | None = None  # a step, and all weights after it; see `collect`
-        self._replica: Replica | None = None
+        self._evaluation_model: EvaluationModel | None = None
         self._is_dismissed = False
         self._evaluation: Evaluation | None = None
         engine.model = self
@@ -134,8 +134,8 @@ class ModelHandle:
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.sums_squares(member.step + 1))
         step.sends_through_host = choose_transport(engine)
         engine.rechecks.before_step()
-        engine.compute(step.agenda, member.part, step.computed_passes)
-        engine.pacing.choose_clocks()  # in case this worker had no operations, which would have done it
+        engine.compute(step.local_schedule, member.part, step.computed_passes)
+        engine.planner.choose_clocks()  # in case this worker had no operations, which would have done it
         return sum(self.losses.values())
 
     def _check_weights(self) -> None:
@@ -145,20 +145,20 @@ class ModelHandle:
         collected = self._collected
         self._collected = None
         if member.has_committed_step:
-            stage.layers.listed.forget_initial()
-        if not stage.layers.listed.modules:
+            stage.layers.script_modules.forget_initial()
+        if not stage.layers.script_modules.modules:
             return
-        if stage.mirror.has_requires_grad_changed():
+        if stage.script_parameters.has_requires_grad_changed():
             why = "the script changed requires_grad of a parameter; do so before job.pipeline()"
             raise ConfigError("model", f"step {member.step}", why)
-        moved, written = stage.mirror.script_changes()
+        moved, written = stage.script_parameters.script_changes()
         if written and not self._has_committed_weights():
             why = "the script wrote into weights that the job is training; load weights before job.attempts()"
             raise ConfigError("model", f"step {member.step}", why)
         if moved or collected:
             stage.bind_again()
         elif written:
-            stage.mirror.note_versions()
+            stage.script_parameters.note_versions()
 
     def _has_committed_weights(self) -> bool:
         """Return whether the weights are known to be those of the last commit; False without their digests."""
@@ -174,13 +174,13 @@ class ModelHandle:
             self._evaluation.run_if_due()  # usually the next step does this, but there is none
         if self.hands_back:
             self.collect()
-            if self.stage.layers.listed.modules:
+            if self.stage.layers.script_modules.modules:
                 self.stage.hand_back(self._value_lookup())
 
     def dismiss(self) -> None:
         """Make access to the weights raise an error that says that the job ended before this worker could take part."""
         self._is_dismissed = True
-        self.stage.mirror.dismiss()
+        self.stage.script_parameters.dismiss()
 
     # -- the interface of a module -----------------------------------------------------------------------------
 
@@ -203,7 +203,7 @@ class ModelHandle:
         flat = torch.empty(layout.num_elements, dtype=torch.float32)
         member.world().all_gather(shard_weights, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
         self._collected = member.step, flat
-        self.stage.mirror.fill(self._value_lookup())
+        self.stage.script_parameters.fill(self._value_lookup())
 
     def _value_lookup(self) -> Callable[[int], torch.Tensor]:
         """Return a function from a parameter's index in the table to its value after the last step."""
@@ -211,13 +211,15 @@ class ModelHandle:
             raise Dismissed(TOO_LATE)
         stage = self.stage
         step = self._engine.member.step
-        parameters = self.stage.layers.table.parameters
+        parameters = self.stage.layers.parameter_table.parameters
         if self._collected is not None and self._collected[0] == step:
             flat = self._collected[1]
         elif stage.has_all_weights(step):
             return lambda index: cast(torch.Tensor, stage.weights.parameter(index))
         elif not self._engine.state.has_layout:
-            flat = torch.cat([stage.layers.initial_values(unit) for unit in range(len(stage.layers.table.users))])
+            flat = torch.cat(
+                [stage.layers.initial_values(unit) for unit in range(len(stage.layers.parameter_table.layers_by_unit))]
+            )
         else:
             raise ConfigError("model", f"step {step}", ELSEWHERE)
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
@@ -226,8 +228,10 @@ class ModelHandle:
         """Return copies of all weights, and of the buffers of listed modules, by their names in checkpoints."""
         layers = self.stage.layers
         value_of = self._value_lookup()
-        weights = {parameter.name: value_of(index).clone() for index, parameter in enumerate(layers.table.parameters)}
-        return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent_buffers().items()}
+        weights = {
+            parameter.name: value_of(index).clone() for index, parameter in enumerate(layers.parameter_table.parameters)
+        }
+        return weights | {name: buffer.clone() for name, buffer in layers.script_modules.persistent_buffers().items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor], strict: bool = True) -> None:
         """Set the initial weights, before `job.attempts()`. All workers start with those of the lowest rank."""
@@ -238,24 +242,26 @@ class ModelHandle:
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Return an iterator over every weight once, with its name in checkpoints. The weights are read-only."""
-        replica = self._bound_replica()
-        table = self.stage.layers.table
-        return ((parameter.name, replica.parameters[index]) for index, parameter in enumerate(table.parameters))
+        evaluation_model = self._bound_evaluation_model()
+        table = self.stage.layers.parameter_table
+        return (
+            (parameter.name, evaluation_model.parameters[index]) for index, parameter in enumerate(table.parameters)
+        )
 
     def parameters(self) -> Iterator[nn.Parameter]:
         return (parameter for _, parameter in self.named_parameters())
 
     def __call__(self, x: Any) -> Any:
         """Evaluate the model on an input of its first layer, and return the last layer's output. Dropout is off."""
-        return self._bound_replica()(x)
+        return self._bound_evaluation_model()(x)
 
-    def _bound_replica(self) -> Replica:
+    def _bound_evaluation_model(self) -> EvaluationModel:
         """Return a copy of all layers for evaluation, built at first use, with the weights of the last step."""
         values = self._value_lookup()
-        if self._replica is None:
-            self._replica = Replica(self.stage.layers, self.stage.mirror.__contains__)
-        self._replica.bind(values)
-        return self._replica
+        if self._evaluation_model is None:
+            self._evaluation_model = EvaluationModel(self.stage.layers, self.stage.script_parameters.__contains__)
+        self._evaluation_model.bind(values)
+        return self._evaluation_model
 
     def train(self, mode: bool = True) -> Self:
         """Do nothing, for scripts that call this method: steps always train, and calls always evaluate."""
@@ -282,7 +288,7 @@ class OptimizerHandle:
 
     def __init__(
         self,
-        engine: LayersEngine,
+        engine: PipelineEngine,
         make: MakeOptimizer | torch.optim.Optimizer,
         model: ModelHandle,
         *,
@@ -291,7 +297,7 @@ class OptimizerHandle:
     ) -> None:
         """Derive the update rule from an optimizer and its schedule; `Job.shard` describes the arguments."""
         self._engine = engine
-        table = model.stage.layers.table
+        table = model.stage.layers.parameter_table
         config = engine.member.config
         if isinstance(make, torch.optim.Optimizer):
             if groups is not None:
@@ -352,8 +358,8 @@ class OptimizerHandle:
         groups = self.rule.groups
         texts = option_texts(tiny_optimizer(self.rule.make, groups))
         if groups.is_custom:
-            for index, number in enumerate(groups.group_hashes):
-                texts[f"optimizer.groups.{index}.parameters"] = f"{number:012x}"
+            for index, group_hash in enumerate(groups.group_hashes):
+                texts[f"optimizer.groups.{index}.parameters"] = f"{group_hash:012x}"
         first_options = self.rule.options(1)
         for step in sorted({min(step, steps) for step in COMPARED_STEPS}):
             for index, options in enumerate(self.rule.options(step)):
@@ -384,15 +390,15 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
     Raises ConfigError if the optimizer has other parameters.
     """
     layers = model.stage.layers
-    table = model.stage.layers.table
+    table = model.stage.layers.parameter_table
     index_of: dict[int, int] = {}
-    for number, module in layers.listed.modules.items():
+    for number, module in layers.script_modules.modules.items():
         given = dict(module.named_parameters())
         index_of |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
     parameters = [
         (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
     ]
-    originals = [module for modules in layers.listed.originals.values() for module in modules]
+    originals = [module for modules in layers.script_modules.originals.values() for module in modules]
     # Parameters of the script's modules that the job doesn't train are left out.
     constants = {id(parameter) for module in originals for parameter in module.parameters()} - index_of.keys()
     parameters = [(number, parameter) for number, parameter in parameters if id(parameter) not in constants]
@@ -433,7 +439,7 @@ class Attempt:
         micro_batches: ids of the micro-batches of which this worker computes some part.
     """
 
-    def __init__(self, engine: LayersEngine) -> None:
+    def __init__(self, engine: PipelineEngine) -> None:
         self._engine = engine
         self.step = engine.member.step + 1
         self.micro_batches = engine.open_step.micro_batches

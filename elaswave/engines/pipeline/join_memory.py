@@ -37,12 +37,12 @@ from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.event_fields import Error
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 CHECK_S = 2.0  # between two tries to find room
 
 
-def await_room(engine: "LayersEngine", client: NodeClient) -> None:
+def await_room(engine: "PipelineEngine", client: NodeClient) -> None:
     """Wait until this node's new workers fit into memory; raise RefusedError after `elasticity.wait_for_workers_s`.
 
     A job that is paused takes them in any case, as it would end without them. One that has finished dismisses them.
@@ -70,7 +70,7 @@ def await_room(engine: "LayersEngine", client: NodeClient) -> None:
             client.wait_view(view.epoch, Deadline(CHECK_S))
 
 
-def _why_no_room(engine: "LayersEngine", view: View, num_newcomers: int) -> str:
+def _why_no_room(engine: "PipelineEngine", view: View, num_newcomers: int) -> str:
     """Return why this node's new workers don't fit into the machine or a control group, and the remedy; or nothing."""
     client = engine.member.client
     grown = with_newcomers(view, num_newcomers, client.node_id, client.host_id)
@@ -105,7 +105,7 @@ def with_newcomers(view: View, num_newcomers: int, node_id: str, host_id: str) -
     return replace(view, members=tuple(sorted([*view.members, *newcomers], key=lambda member: member.rank)))
 
 
-def _footprint_of_state(engine: "LayersEngine") -> Footprint:
+def _footprint_of_state(engine: "PipelineEngine") -> Footprint:
     """Return the sizes of the model without its activations: tracing them would run the script's layers."""
     return Footprint(
         profile=engine.stage.layers.profile(),
@@ -114,7 +114,7 @@ def _footprint_of_state(engine: "LayersEngine") -> Footprint:
     )
 
 
-def _planned_memory(engine: "LayersEngine", footprint: Footprint, view: View) -> dict[str, WorkerMemory]:
+def _planned_memory(engine: "PipelineEngine", footprint: Footprint, view: View) -> dict[str, WorkerMemory]:
     """Return what the members of a view keep in host memory, by worker id."""
     config = engine.member.config
     planned = memory_of(config, footprint, make_plan(config, None, view, footprint.profile))

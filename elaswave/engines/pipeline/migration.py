@@ -86,7 +86,7 @@ class Migration:
         shard_remap: the transfer that fills this worker's shard; None when it is filled already.
         sums_remap: the transfer of gradient sums from members that have computed layers which they don't hold any more.
         sums_target: the tensor in which these sums are added up.
-        kept_copies: snapshots that their holders have already.
+        kept_snapshots: snapshots that their holders have already.
         is_join: workers join a healthy job. The next version then gets its memory only once the old layout is freed.
 
     Attributes:
@@ -103,7 +103,7 @@ class Migration:
         sums_remap: Remap | None = None,
         sums_target: torch.Tensor | None = None,
         weight_bytes: int = 0,
-        kept_copies: Placements = frozenset(),
+        kept_snapshots: Placements = frozenset(),
         is_join: bool = False,
     ) -> None:
         self.is_join = is_join
@@ -115,7 +115,7 @@ class Migration:
         self._shard_remap = shard_remap
         self._sums_remap = sums_remap
         self._sums_target = sums_target
-        self._kept_copies = kept_copies
+        self._kept_snapshots = kept_snapshots
         self.is_pending = True
         self.digest = 0
         self.waited_s = 0.0
@@ -234,7 +234,7 @@ class Migration:
         self._tasks.finish()
         self._shard_remap = None
         self._has_arrived = True
-        self._new_shards.pool.start_state(self._new_shards.optimizer.state(), skipped=self._kept_copies)
+        self._new_shards.snapshots.start_state(self._new_shards.optimizer.state(), skipped=self._kept_snapshots)
 
     def take_sums(self) -> torch.Tensor | None:
         """Wait for the gradient sums of the current step that other members have for this shard; None if none."""
@@ -258,7 +258,7 @@ def send_sums_to_owners(
     if not any(set_aside.values()):
         return None, None
     gradients = stage.gradients
-    bounds = stage.layers.table.unit_bounds
+    bounds = stage.layers.parameter_table.unit_bounds
     ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in set_aside.items()}
     wanted = {worker_id: shards.layout.ranges(i) for i, worker_id in enumerate(group.members)}
     local_units = sorted(gradients.set_aside)

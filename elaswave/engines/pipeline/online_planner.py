@@ -21,7 +21,7 @@ from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
 from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.plan_changes import PlanNews
+from elaswave.engines.pipeline.plan_changes import PlanAnnouncer
 from elaswave.engines.pipeline.planner.pipeline_resharding import layers_gib_of
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES, make_plan, step_time
@@ -30,14 +30,14 @@ from elaswave.run.event_fields import Costs, Slow
 WORTHWHILE_TIME_SHARE = 0.97  # a new plan without a fault must make steps shorter than this share of their present time
 
 
-class Pacing(Speeds):
+class OnlinePlanner(Speeds):
     """Measured costs: this worker's own, and those that all members agree on."""
 
     def __init__(self, config: Config, governor: Governor) -> None:
         super().__init__(config)
         self._governor = governor
         self.present_plan = EMPTY_PLAN
-        self._news = PlanNews()
+        self._announcer = PlanAnnouncer()
         self._stage: Stage | None = None
         # a plan whose clocks are to be chosen, and this worker's index
         self._plan_without_clocks: tuple[Plan, int] | None = None
@@ -63,18 +63,18 @@ class Pacing(Speeds):
 
     def report(self, member: Member, step: int) -> list[int]:
         """Return this worker's measured times for the commit of a step; empty in most steps."""
-        self.stage.meter.commit()
+        self.stage.timer.commit()
         if not self.due(step):
             return []
         held = self.present_plan.layers[member.index]
-        layers = self.stage.meter.report_layers(
+        layers = self.stage.timer.report_layers(
             held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slowdown
         )
-        return [*spares_report(member, step), *self.stage.meter.report_messages(), *layers]
+        return [*spares_report(member, step), *self.stage.timer.report_messages(), *layers]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
         """Announce a new plan, and add the members' reports from a step's commit, if any, to the agreed costs."""
-        self._news.note_step(member, step, self.present_plan)
+        self._announcer.note_step(member, step, self.present_plan)
         self.standby = None
         if not rows or not rows[0]:  # no times were due in this step
             return
@@ -155,11 +155,13 @@ class Pacing(Speeds):
         if self.standby is None or config.planner.policy is not PolicyName.ELASWAVE or view is None:
             return None
 
-        def best(slow: Mapping[str, float]) -> float:
+        def best_step_time(slow: Mapping[str, float]) -> float:
             new_plan = make_plan(config, view, view, self.profile(), slow)
             return step_time(new_plan, config.parallelism, costs, slow)
 
-        return self.worker_to_swap(member, lambda slow: step_time(plan, config.parallelism, costs, slow), best)
+        return self.worker_to_swap(
+            member, lambda slow: step_time(plan, config.parallelism, costs, slow), best_step_time
+        )
 
     def speeds(self, plan: Plan) -> list[float] | None:
         """Return the relative speed of each member of a plan; None while no member is slow."""
@@ -225,7 +227,7 @@ def _report_speed_change(
 
 
 def _cost_report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> CostReport:
-    """Decode the times of messages and of its `layers` that a worker has reported; see `Pacing.report`."""
+    """Decode the times of messages and of its `layers` that a worker has reported; see `OnlinePlanner.report`."""
     took_ns, messages_work, *row = row
     rows = []
     for position, layer in enumerate(layers):

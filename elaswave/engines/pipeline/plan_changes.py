@@ -12,7 +12,7 @@ from elaswave.run.shares import Share, new_plan_line
 REPEAT_STEPS = 1000
 
 
-class PlanNews:
+class PlanAnnouncer:
     """Announces a plan after its first step: that delays no recovery, and skips plans that a failure overtakes."""
 
     def __init__(self) -> None:
@@ -39,8 +39,8 @@ class PlanNews:
         self._ranks = member.entered_view.ranks()
         self._has_changed_in_view = plan.epoch == old_plan.epoch
         old_workers = set(old_plan.worker_ids)  # a newcomer doesn't know what has changed
-        speaker = next((worker_id for worker_id in plan.worker_ids if worker_id in old_workers), None)
-        if speaker != member.client.worker_id:
+        announcer = next((worker_id for worker_id in plan.worker_ids if worker_id in old_workers), None)
+        if announcer != member.client.worker_id:
             return
         before = shares_of(old_plan, old_ranks)
         after = shares_of(plan, self._ranks)

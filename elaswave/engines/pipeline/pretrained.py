@@ -33,7 +33,7 @@ from torch.utils.data import default_collate
 from elaswave.base.log import log
 from elaswave.engines.pipeline.data.torch_dataset import Collate
 from elaswave.engines.pipeline.execution.experts import biases_of
-from elaswave.engines.pipeline.execution.module_copies import ListedLayer, copy_of, model_error
+from elaswave.engines.pipeline.execution.module_copies import ScriptLayer, copy_of, model_error
 from elaswave.engines.pipeline.models.build import frozen_to_buffers
 from elaswave.engines.pipeline.models.cutting import (
     IGNORED_LABEL,
@@ -102,7 +102,7 @@ class LoadedLM:
             )
             raise model_error(model, why)
 
-    def layers(self) -> list[ListedLayer]:
+    def layers(self) -> list[ScriptLayer]:
         return self._layers
 
     def description(self) -> dict[str, Any]:
@@ -116,13 +116,13 @@ class LoadedLM:
         }
         return json.loads(json.dumps(description, default=lambda x: sorted(x) if isinstance(x, set) else str(x)))
 
-    def _cut(self, name: str) -> ListedLayer:
+    def _cut(self, name: str) -> ScriptLayer:
         """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
         originals = {path: self._model.get_submodule(path) for path in self._parts.modules_of(name)}
         copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
         layer = ModuleLayer(shell_of(self._model, self._parts, name, copies), name, self._parts)
         frozen_to_buffers(layer, excepted=biases_of(layer))
-        return ListedLayer(layer, name, list(originals.values()))
+        return ScriptLayer(layer, name, list(originals.values()))
 
     @torch.no_grad()
     def _computes(self, probe: Mapping[str, torch.Tensor], logits: torch.Tensor, loss: torch.Tensor | None) -> bool:

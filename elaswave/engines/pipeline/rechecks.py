@@ -32,7 +32,7 @@ from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.digests import combine, digest_of_all
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 NEWCOMER = -1  # in place of the version of the rulings, in a worker that has not taken part yet
 
@@ -56,22 +56,22 @@ class AllMembers:
         return gather_json(self.group, value)
 
 
-class LayersRechecks:
+class PipelineRechecks:
     """Checks a job of layers for wrong results, by computing micro-batches again and comparing sums and snapshots.
 
     Attributes:
         num_compared: the number of micro-batches that were compared before the present step.
-        standings: each member's `standing` in a recovery; `after_recovery` adopts the newest.
+        rulings_reports: each member's `rulings_report` in a recovery; `after_recovery` adopts the newest.
     """
 
-    def __init__(self, engine: "LayersEngine") -> None:
+    def __init__(self, engine: "PipelineEngine") -> None:
         self._engine = engine
         self._member = engine.member
         self._members = AllMembers(engine.member)
         self.referee = Referee(engine.member)
         self.num_compared = 0
         self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
-        self.standings: Sequence[Any] = ()
+        self.rulings_reports: Sequence[Any] = ()
         self._last_digest: int | None = None  # the last committed state's digest; None after a recovery
         self._audits_sums = False
 
@@ -93,7 +93,7 @@ class LayersRechecks:
 
     # -- a recovery --------------------------------------------------------------------------------------------
 
-    def standing(self) -> list[Any]:
+    def rulings_report(self) -> list[Any]:
         """Return what this worker knows of the referee's decisions on wrong results, as [version, decisions].
 
         A recovery sends this with its other reports, so it costs no further message.
@@ -110,13 +110,13 @@ class LayersRechecks:
         if not self.is_on:
             return
         referee = self.referee
-        versions = [version for version, _ in self.standings]
+        versions = [version for version, _ in self.rulings_reports]
         newest = max(versions)
         source = versions.index(newest)
         if newest == NEWCOMER:  # all workers are new: the training begins
             referee.begin_training(lambda: digest)
         else:
-            referee.adopt_rulings(self.standings[source][1])
+            referee.adopt_rulings(self.rulings_reports[source][1])
         if min(versions) == NEWCOMER != newest:  # new workers join older ones
             world = self._member.world()
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)
@@ -166,7 +166,7 @@ class LayersRechecks:
             return None
         tasks = self._task_of_each_team()
         num_rounds = 2 if len(tasks) == 1 else 1  # a single pipeline is compared with itself
-        depth = max(len({leg.member for leg in task.legs}) for task in tasks)
+        depth = max(len({segment.member for segment in task.segments}) for task in tasks)
         # One micro-batch takes as long as `depth` of them in a full pipeline, and `share` is to bound the time.
         chance = chance_of_check(referee.share / (depth * num_rounds), num_batches, len(tasks))
         if not (is_forced or is_drawn(seed, step, chance)):
@@ -193,7 +193,7 @@ class LayersRechecks:
             earlier = [digests[team] for digests in earlier_rounds]
             *repeated, logged = (digests[team] for digests in rounds)
             evidence = Evidence(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
-        is_shared = team is not None and len(tasks[team].legs) > 1
+        is_shared = team is not None and len(tasks[team].segments) > 1
         return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, may_have_other_causes=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
@@ -206,7 +206,7 @@ class LayersRechecks:
         chosen = list[Task]()
         taken = set[int]()
         for task in (*tasks[first:], *tasks[:first]):
-            members = {leg.member for leg in task.legs}
+            members = {segment.member for segment in task.segments}
             if taken.isdisjoint(members):
                 chosen.append(task)
                 taken |= members
@@ -215,24 +215,26 @@ class LayersRechecks:
     def _own_team(self, tasks: Sequence[Task]) -> int | None:
         """Return the index of the task in which this worker computes some layers, or None."""
         index = self._member.index
-        return next((team for team, task in enumerate(tasks) if any(leg.member == index for leg in task.legs)), None)
+        return next(
+            (team for team, task in enumerate(tasks) if any(segment.member == index for segment in task.segments)), None
+        )
 
     def _compute(self, tasks: Sequence[Task], log: OperationLog | None = None) -> list[int]:
         """Have each team compute its task, and return the digest of each team's gradients."""
         team = self._own_team(tasks)
-        own_digest = 0 if team is None else self._compute_own_legs(tasks[team], log)
+        own_digest = 0 if team is None else self._compute_own_segments(tasks[team], log)
         rows = gather_json(self._member.world(), [team, own_digest])
-        return [combine(digest for of, digest in rows if of == team) for team in range(len(tasks))]
+        return [combine(digest for its_team, digest in rows if its_team == team) for team in range(len(tasks))]
 
-    def _compute_own_legs(self, task: Task, log: OperationLog | None) -> int:
-        """Compute this worker's legs of a task, return the digest of their gradients, and clear the sums again."""
+    def _compute_own_segments(self, task: Task, log: OperationLog | None) -> int:
+        """Compute this worker's segments of a task, return the digest of their gradients, and clear the sums again."""
         engine = self._engine
         stage = engine.stage
         gradients = stage.gradients
-        stage.meter.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
+        stage.timer.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
         try:
             with log.recording() if log else nullcontext():
-                engine.compute(engine.agenda_for((task,)), self._unrecorded_part)
+                engine.compute(engine.local_schedule_for((task,)), self._unrecorded_part)
             by_unit = {}
             for key, accumulator in gradients.sums.items():
                 for unit in key:
@@ -277,7 +279,7 @@ class LayersRechecks:
 
     # -- weights -----------------------------------------------------------------------------------------------
 
-    def review_copies(self) -> None:
+    def review_snapshots(self) -> None:
         """Find out whether a shard's owner has stepped its optimizer wrongly, as snapshots differ from its digest.
 
         The holders of the snapshots have repeated that step. If they outvote the owner, the recovery takes their state
@@ -290,7 +292,7 @@ class LayersRechecks:
         engine = self._engine
         shards = engine.shards
         step = member.step
-        own_copies = [shard for shard, copy in shards.pool.copies.items() if step in copy.versions]
+        own_copies = [shard for shard, copy in shards.snapshots.copies.items() if step in copy.versions]
         own_digests = [(shard, shards.digest(shard, step)) for shard in own_copies]
         conditions = repr([describe_machine(member.device), engine.optimizer_handle.rates(step)])
         digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)

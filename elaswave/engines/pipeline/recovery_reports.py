@@ -33,7 +33,7 @@ from elaswave.state.zero.interleaved_layout import Bucket
 from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 # Buffers never change during the job, so newcomers get them from members that already have them.
 
@@ -46,39 +46,39 @@ class BufferReport(NamedTuple):
 
 def align_weights(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
     """Give all members the lowest rank's weights before the first step: those of listed modules, and loaded ones."""
-    listed = layers.listed
-    shapes = [parameter.shape for parameter in layers.table.parameters]
+    script_modules = layers.script_modules
+    shapes = [parameter.shape for parameter in layers.parameter_table.parameters]
     if not reports[0].has_loaded_weights:
-        listed.loaded_weights = {}
-    elif not listed.loaded_weights:
-        listed.loaded_weights = {
-            index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted_parameters()
+        script_modules.loaded_weights = {}
+    elif not script_modules.loaded_weights:
+        script_modules.loaded_weights = {
+            index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.layer_spec_parameters()
         }
-    initial = [listed.initial_values(parameter) for parameter in listed.parameters()]
-    _broadcast_differing(group, [*initial, *listed.loaded_weights.values()], 0)
+    initial = [script_modules.initial_values(parameter) for parameter in script_modules.parameters()]
+    _broadcast_differing(group, [*initial, *script_modules.loaded_weights.values()], 0)
 
 
 def align_buffers(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
     """Copy the job's buffers to all members; or the lowest rank's, when no member has the job's yet."""
-    listed = layers.listed
+    script_modules = layers.script_modules
     source = next((member for member, report in enumerate(reports) if report.has_job_buffers), 0)
     if any(report.digest != reports[source].digest for report in reports):
-        _broadcast_differing(group, list(listed.buffers().values()), source)
-    if not listed.are_buffers_frozen:
-        listed.freeze_buffers()
+        _broadcast_differing(group, list(script_modules.buffers().values()), source)
+    if not script_modules.are_buffers_frozen:
+        script_modules.freeze_buffers()
 
 
-def compare_impressions(layers: Layers, group: Group, impressions: Sequence[int]) -> None:
+def compare_fingerprints(layers: Layers, group: Group, fingerprints: Sequence[int]) -> None:
     """Check that all members that built a layer from its LayerSpec got the same values.
 
-    `impressions` has two integers per unit, a fingerprint of its values. Small rounding differences between kinds of
+    `fingerprints` has two integers per unit, a fingerprint of its values. Small rounding differences between kinds of
     processors are allowed, as each element is taken from one member only.
     """
     if group.size == 1:
         return
-    unit = first_difference(gather_rows(group, impressions))
+    unit = first_difference(gather_rows(group, fingerprints))
     if unit is not None:
-        name = layers.names[layers.table.users[unit][0]]
+        name = layers.names[layers.parameter_table.layers_by_unit[unit][0]]
         why = "its LayerSpec gives other values on each worker; draw them inside build, or list the module itself"
         raise ConfigError("model", f"layer {name}", why)
 
@@ -87,13 +87,13 @@ def load_buffers(layers: Layers, group: Group, folder: Path) -> bool:
     """Read the buffers from the checkpoint that the job starts from, and return whether it has any."""
     from elaswave.state.checkpoint import export, tensors
 
-    buffers = layers.listed.buffers()
+    buffers = layers.script_modules.buffers()
     if not buffers or export.newest(folder) is not None:  # none are read from a universal checkpoint of DeepSpeed
         return False
     if not read_once(group, lambda: tensors.read_buffers(folder, buffers)):
         return False
     _broadcast_differing(group, list(buffers.values()), 0)
-    layers.listed.freeze_buffers()
+    layers.script_modules.freeze_buffers()
     return True
 
 
@@ -112,7 +112,7 @@ def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: 
             tensor.copy_(data.view(tensor.dtype).view(tensor.shape))
 
 
-def choose_masks(engine: "LayersEngine", *, are_reused: bool) -> None:
+def choose_masks(engine: "PipelineEngine", *, are_reused: bool) -> None:
     """Set whether a dropout that a layer calls again reuses its mask; the first reuse is then told in a warning."""
     message = (
         "this training began with an earlier release, so a dropout that a layer calls several times keeps "
@@ -130,7 +130,7 @@ def describe_offer(offer: ShardOffer) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Survey:
+class RecoveryReports:
     """The reports of all members on the state that they hold and the work that they have done.
 
     Attributes:
@@ -150,7 +150,7 @@ class Survey:
     buffer_reports: tuple[BufferReport, ...]
     num_intact: int
 
-    def lags_behind(self, version: int) -> bool:
+    def is_uncommitted_somewhere(self, version: int) -> bool:
         """Return whether some member that has state, unlike a newcomer, has not committed this step."""
         return any(
             offers and work.step < version
@@ -158,17 +158,17 @@ class Survey:
         )
 
 
-def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> Survey:
+def gather_recovery_reports(engine: "PipelineEngine", layout_number: int, damaged: set[ShardOffer]) -> RecoveryReports:
     """Report what this worker holds, except the `damaged` shards, and gather the same from all."""
     rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout_number, damaged))
     engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
-    engine.governor.set_offers([row["clocks"] for row in rows])
-    engine.rechecks.standings = [row["checks"] for row in rows]
+    engine.governor.set_supported_clocks([row["clocks"] for row in rows])
+    engine.rechecks.rulings_reports = [row["checks"] for row in rows]
     check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
     if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
         choose_denormals(engine.member, Denormals(denormals))
     choose_masks(engine, are_reused=any(row["reuses"] for row in rows))  # a newcomer has read no checkpoint
-    return Survey(
+    return RecoveryReports(
         offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
         layouts={
             int(number): tuple((tuple(units), tuple(members)) for units, members in buckets)
@@ -205,7 +205,7 @@ def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]
                 raise CorruptState(f"workers disagree about {name}: rank {first} has {wanted}, rank {rank} has {value}")
 
 
-def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, object]:
+def _values_to_compare(engine: "PipelineEngine", layout_number: int) -> dict[str, object]:
     """Return the values on which all members must agree, by the name that an error message gives them."""
     plan = engine.plan
     stage = engine.stage
@@ -218,7 +218,7 @@ def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, 
         **({} if denormals is Denormals.AUTO else {DENORMALS_KEY: denormals}),
         "the settings or the corpus": engine.member.settings_digest,
         "the number of the new layout": layout_number,
-        "the names and shapes of the model's buffers": stage.layers.listed.buffer_shapes_digest(),
+        "the names and shapes of the model's buffers": stage.layers.script_modules.buffer_shapes_digest(),
         "who computes what": _short_digest((plan.tasks, plan.speeds)),
         "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
         f"the samples of step {step}": samples,
@@ -236,14 +236,14 @@ def _short_digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> dict[str, Any]:
-    """Return this worker's contribution to a recovery's `Survey`, as JSON values.
+def _own_report(engine: "PipelineEngine", layout_number: int, damaged: set[ShardOffer]) -> dict[str, Any]:
+    """Return this worker's contribution to a recovery's `RecoveryReports`, as JSON values.
 
     It tells which shards the worker has, except the `damaged` ones, what it has computed of the interrupted step, and
     the values that must be equal on all members.
     """
     offers = [offer for shards in engine.state.kept_shards() for offer in shards.offers() if offer not in damaged]
-    listed = engine.stage.layers.listed
+    script_modules = engine.stage.layers.script_modules
     return {
         "worker_id": engine.member.client.worker_id,
         "rank": engine.member.rank,
@@ -251,7 +251,11 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
         "damaged": [
             f"{describe_offer(offer)} at rank {engine.member.rank}" for offer in sorted(damaged, key=describe_offer)
         ],
-        "given": (listed.are_buffers_frozen, listed.buffers_digest(), bool(listed.loaded_weights)),
+        "given": (
+            script_modules.are_buffers_frozen,
+            script_modules.buffers_digest(),
+            bool(script_modules.loaded_weights),
+        ),
         "offers": [asdict(offer) for offer in offers],
         "layouts": {str(shards.layout_number): shards.layout.buckets for shards in engine.state.kept_shards()},
         "totals": {
@@ -268,8 +272,8 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
         "is_intact": engine.state.has_layout
         and engine.state.shards.is_complete(engine.member.step)
         and not engine.stage.gradients.summed_layers,
-        "clocks": engine.governor.offer,
-        "checks": engine.rechecks.standing(),
+        "clocks": engine.governor.supported_mhz,
+        "checks": engine.rechecks.rulings_report(),
         "scalars": {
             str(offer.version): shards.state(offer.shard, offer.version).scalars
             for shards in engine.state.kept_shards()
@@ -279,7 +283,7 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
 
 
 def find_damaged_shards(
-    engine: "LayersEngine", decision: RestorePlan, known_damaged: set[ShardOffer], digests: Mapping[int, int]
+    engine: "PipelineEngine", decision: RestorePlan, known_damaged: set[ShardOffer], digests: Mapping[int, int]
 ) -> set[ShardOffer]:
     """Find and report this worker's shards and snapshots of the decided version whose digest is wrong.
 
@@ -302,7 +306,7 @@ def find_damaged_shards(
     return damaged
 
 
-def discard_damaged_weights(engine: "LayersEngine", version: int, weight_digests: Sequence[int]) -> bool:
+def discard_damaged_weights(engine: "PipelineEngine", version: int, weight_digests: Sequence[int]) -> bool:
     """Discard this worker's damaged weights; returns whether any member had some.
 
     Everything computed with damaged weights is wrong, and in a pipeline also what other members computed from it.
@@ -311,7 +315,7 @@ def discard_damaged_weights(engine: "LayersEngine", version: int, weight_digests
     wrong = weights.damaged_units(version, weight_digests, Digests(engine.member.communicator.read))
     weights.invalidate(wrong)
     for unit in wrong:
-        names = ", ".join(parameter.name for parameter in engine.stage.layers.table.of_unit(unit)[:1])
+        names = ", ".join(parameter.name for parameter in engine.stage.layers.parameter_table.of_unit(unit)[:1])
         text = f"weights of unit {unit} ({names}, ...) of step {version} do not match the shards; not used"
         engine.member.recorder.emit(Error, message=text, damaged="weights", unit=unit, step=version)
     total = torch.tensor([len(wrong)])

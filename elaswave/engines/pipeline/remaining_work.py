@@ -6,7 +6,7 @@ from itertools import chain, compress
 
 from elaswave.base.ranges import Range
 from elaswave.engines.pipeline.execution.executor import Passes, all_passes, repeated_costs
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import PASSES, Plan, Task
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.scales import FIRST, Scales
@@ -28,7 +28,7 @@ class ComputedWork:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Salvage:
+class RemainingWork:
     """The work that remains of the step after the restored version.
 
     Attributes:
@@ -46,7 +46,7 @@ class Salvage:
     scales: Scales = FIRST
 
 
-def salvage(
+def find_remaining_work(
     plan: Plan,
     member: int,
     reports: Sequence[ComputedWork],
@@ -56,7 +56,7 @@ def salvage(
     speeds: Sequence[float] | None,
     had_damaged_weights: bool,
     scales: Scales = FIRST,
-) -> Salvage:
+) -> RemainingWork:
     """Distribute the part of the step for which no survivor has gradient sums.
 
     If the step was computed with damaged weights, nothing of it is kept. `scales` are those of the restored version. A
@@ -77,7 +77,7 @@ def salvage(
             kept[micro_batch] |= layers
     all_layers = set(range(num_layers))
     missing = {micro_batch: all_layers - layers for micro_batch, layers in kept.items() if layers != all_layers}
-    tasks = retask(plan, missing, costs, speeds) if any(kept.values()) else plan.tasks
+    tasks = remaining_tasks(plan, missing, costs, speeds) if any(kept.values()) else plan.tasks
     computed_passes = Passes().union(*(report.computed_passes for report in reports if report.step == version))
     next_step_passes = Passes().union(*(report.computed_passes for report in reports if report.step > version))
     lost_next_step = 0.0
@@ -86,10 +86,10 @@ def salvage(
         computed_passes = all_passes(kept, num_layers)
         lost_next_step = sum(repeated_costs(plan.tasks, next_step_passes, costs).values())
     repeated = repeated_costs(tasks, computed_passes, costs)
-    return Salvage(
+    return RemainingWork(
         tasks=tasks,
         discards_sums=not is_kept[member] or not any(reports[member].gradient_spans.values()),
-        recomputed=sum(task.legs[0].member == member for task in tasks if task.micro_batch in repeated),
+        recomputed=sum(task.segments[0].member == member for task in tasks if task.micro_batch in repeated),
         recomputed_share=(lost_next_step + sum(repeated.values())) / (PASSES * sum(costs) * len(plan.tasks)),
         computed_passes=computed_passes,
         scales=scales,

@@ -14,13 +14,13 @@ from elaswave.run import event_fields
 from elaswave.state.numerics import scales
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 
 NAMED_MAX = 3  # parameters that an event names
 
 
-def encode_fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
+def encode_fit(engine: "PipelineEngine") -> Sequence[int] | np.ndarray:
     """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
     config = engine.member.config
     if config.training.numerics is Numerics.FAST:
@@ -29,7 +29,7 @@ def encode_fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
     return scales.encode(engine.stage.gradients.largest_magnitudes, _exponents(engine), bound, _num_parameters(engine))
 
 
-def needs_rescaling(engine: "LayersEngine", vote: Vote) -> bool:
+def needs_rescaling(engine: "PipelineEngine", vote: Vote) -> bool:
     """Return whether the step must be computed again, as gradients were too large or small for their scales."""
     if not vote.fit:
         return False
@@ -37,7 +37,7 @@ def needs_rescaling(engine: "LayersEngine", vote: Vote) -> bool:
     return scales.computes_again(too_large, too_small, engine.open_step.scales.changes, engine.member.step + 1)
 
 
-def rescale_and_compute_again(engine: "LayersEngine") -> None:
+def rescale_and_compute_again(engine: "PipelineEngine") -> None:
     """Agree on scales that the gradients fit, and compute this worker's part of the whole step again.
 
     If a member is lost meanwhile, members that have the new scales by then share them in the recovery.
@@ -46,12 +46,12 @@ def rescale_and_compute_again(engine: "LayersEngine") -> None:
     open_step = engine.open_step
     largest = engine.stage.gradients.largest_magnitudes
     # A "top" is the exponent of the power of two just above a parameter's largest gradient.
-    own_tops = [scales.top_of(largest.get(index, 0.0)) for index in range(_num_parameters(engine))]
-    tops = [max(column) for column in zip(*gather_rows(member.world(), own_tops), strict=True)]
+    own_top_exponents = [scales.top_of(largest.get(index, 0.0)) for index in range(_num_parameters(engine))]
+    top_exponents = [max(column) for column in zip(*gather_rows(member.world(), own_top_exponents), strict=True)]
     bound = scales.bound_of(member.config.micro_batches)
-    new_scales = open_step.scales.changed(tops, bound, squared=_sums_squares(engine))
+    new_scales = open_step.scales.changed(top_exponents, bound, squared=_sums_squares(engine))
     if member.world().rank == 0:
-        _report_rescaling(engine, new_scales, tops)
+        _report_rescaling(engine, new_scales, top_exponents)
     open_step.close()
     open_step.scales = new_scales
     engine.set_tasks(engine.plan.tasks)
@@ -59,19 +59,19 @@ def rescale_and_compute_again(engine: "LayersEngine") -> None:
     engine.model_handle.forward_backward(open_step.micro_batches)
 
 
-def _report_rescaling(engine: "LayersEngine", new_scales: scales.Scales, tops: Sequence[int]) -> None:
+def _report_rescaling(engine: "PipelineEngine", new_scales: scales.Scales, top_exponents: Sequence[int]) -> None:
     """Record the event that a step is computed again, with the parameters whose fixed-point scale changes.
 
-    `tops` has, per parameter, the exponent of the power of two just above its largest gradient.
+    `top_exponents` has, per parameter, the exponent of the power of two just above its largest gradient.
     """
     old = _exponents(engine)
     new = new_scales.of(squared=_sums_squares(engine))
-    changed = [index for index in range(len(tops)) if old.get(index, 0) != new.get(index, 0)]
-    names = [engine.stage.layers.table.parameters[index].name for index in changed]
+    changed = [index for index in range(len(top_exponents)) if old.get(index, 0) != new.get(index, 0)]
+    names = [engine.stage.layers.parameter_table.parameters[index].name for index in changed]
     listed = ", ".join(names[:NAMED_MAX])
     if len(names) > NAMED_MAX:
         listed += f", {len(names) - NAMED_MAX} more"
-    highest = max((2.0 ** tops[index] for index in changed), default=0.0)
+    highest = max((2.0 ** top_exponents[index] for index in changed), default=0.0)
     engine.member.recorder.emit(
         event_fields.Scales,
         step=engine.member.step + 1,
@@ -82,12 +82,12 @@ def _report_rescaling(engine: "LayersEngine", new_scales: scales.Scales, tops: S
     )
 
 
-def common_exponent(engine: "LayersEngine") -> int:
+def common_exponent(engine: "PipelineEngine") -> int:
     """Return the lowest exponent among the scales of all parameters in the open step."""
     return engine.open_step.scales.common(_num_parameters(engine), squared=_sums_squares(engine))
 
 
-def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
+def scales_in_shard(engine: "PipelineEngine") -> list[tuple[int, int, int]]:
     """Return the scales that turn this shard's fixed-point sums into floats, as (start, stop, exponent) in the shard.
 
     The list is empty if all scales are 1.
@@ -96,7 +96,7 @@ def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
     if not exponents:
         return []
     shards = engine.shards
-    bounds = [(parameter.start, parameter.stop) for parameter in engine.stage.layers.table.parameters]
+    bounds = [(parameter.start, parameter.stop) for parameter in engine.stage.layers.parameter_table.parameters]
     stops = [stop for _, stop in bounds]
     pieces = list[tuple[int, int, int]]()
     offset = 0
@@ -106,15 +106,15 @@ def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
     return pieces if any(exponent for *_, exponent in pieces) else []
 
 
-def _sums_squares(engine: "LayersEngine") -> bool:
+def _sums_squares(engine: "PipelineEngine") -> bool:
     """Return whether the uncommitted step sums squared gradients, as EWC needs, in place of gradients."""
     return engine.stage.sums_squares(engine.member.step + 1)
 
 
-def _exponents(engine: "LayersEngine") -> scales.Exponents:
+def _exponents(engine: "PipelineEngine") -> scales.Exponents:
     """Return the exponents of the fixed-point scales with which the uncommitted step sums, by parameter."""
     return engine.open_step.scales.of(squared=_sums_squares(engine))
 
 
-def _num_parameters(engine: "LayersEngine") -> int:
-    return len(engine.stage.layers.table.parameters)
+def _num_parameters(engine: "PipelineEngine") -> int:
+    return len(engine.stage.layers.parameter_table.parameters)

@@ -29,17 +29,17 @@ from elaswave.engines.pipeline.execution.loss import was_miscounted
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.migration import Migration, send_sums_to_owners
 from elaswave.engines.pipeline.recovery_reports import (
-    Survey,
+    RecoveryReports,
     align_buffers,
     align_weights,
     choose_masks,
-    compare_impressions,
+    compare_fingerprints,
     discard_damaged_weights,
     find_damaged_shards,
-    gather_survey,
+    gather_recovery_reports,
     load_buffers,
 )
-from elaswave.engines.pipeline.remaining_work import Salvage, salvage
+from elaswave.engines.pipeline.remaining_work import RemainingWork, find_remaining_work
 from elaswave.engines.pipeline.sharded_state import LocalShards, ShardDigests, digest_part
 from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
 from elaswave.run.event_fields import Error
@@ -51,13 +51,13 @@ from elaswave.state.zero.interleaved_layout import Layout, cut, diff, route, sup
 from elaswave.state.zero.optimizer import FRESH, make_shard
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, choose, is_swap
-from elaswave.state.zero.snapshots import Pool, ShardCopy
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 
-def find_checkpoint(engine: "LayersEngine") -> Path | None:
+def find_checkpoint(engine: "PipelineEngine") -> Path | None:
     """Return the checkpoint that the job starts from, if any. Collective: all members get the same one."""
     wanted = engine.member.restart.checkpoint or engine.member.config.checkpoint.resume
     if not wanted:
@@ -71,7 +71,7 @@ def find_checkpoint(engine: "LayersEngine") -> Path | None:
             return export.newest(wanted, damage) or folders.resolve(wanted, engine.member.run_folder, damage)
 
         return find_undamaged(engine.member.world(), newest)
-    shapes = {name: tuple(shape) for name, shape in engine.stage.layers.table.shapes().items()}
+    shapes = {name: tuple(shape) for name, shape in engine.stage.layers.parameter_table.shapes().items()}
 
     def why_other(manifest: Manifest) -> str:
         same_model = {name: tuple(shape) for name, shape in manifest.shapes.items()} == shapes
@@ -81,7 +81,7 @@ def find_checkpoint(engine: "LayersEngine") -> Path | None:
     return agree_on_origin(engine.member, find_undamaged(engine.member.world(), find))
 
 
-def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -> tuple[int, int | None]:
+def load_checkpoint(engine: "PipelineEngine", shards: LocalShards, folder: Path) -> tuple[int, int | None]:
     """Fill this worker's new shard from a checkpoint, and return the checkpoint's step and digest.
 
     The checkpoint may also be a universal one of DeepSpeed, for which the digest is None.
@@ -107,14 +107,14 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
             message = "before 0.4.0, a weighted huber_loss was divided by the sum of its weights; see docs/upgrading.md"
             engine.member.recorder.emit(Error, message=message, is_warning=True)
     target = shards.optimizer.staging()
-    spans = engine.stage.layers.table.named_spans()
+    spans = engine.stage.layers.parameter_table.named_spans()
     table = read_once(engine.member.world(), partial(read_table, folder))
     read_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)), table)
     shards.optimizer.adopt(manifest.step, manifest.scalars)
     return manifest.step, int(manifest.digest, 16)
 
 
-def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -> int:
+def _load_universal(engine: "PipelineEngine", shards: LocalShards, folder: Path) -> int:
     """Fill this worker's new shard from a universal checkpoint of DeepSpeed, and return its step."""
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces
@@ -126,7 +126,7 @@ def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -
     was_flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
     choose_denormals(engine.member, Denormals.FLUSH if was_flushed else Denormals.KEEP)
     target = shards.optimizer.staging()
-    spans = engine.stage.layers.table.named_spans()
+    spans = engine.stage.layers.parameter_table.named_spans()
     export.read_universal_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)))
     step = int(export.model_states(folder)["global_steps"])
     step_scalars = {
@@ -165,7 +165,9 @@ class Origin:
     is_intact: bool = False
 
 
-def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
+def choose_origin(
+    engine: "PipelineEngine", new_number: int, is_intact: bool
+) -> tuple[RecoveryReports, Origin, tuple[int, ...]]:
     """Choose the state to restore, leaving out shards that are found damaged.
 
     Returns the survey, the origin, and per unit the digest that its weights must have.
@@ -175,25 +177,25 @@ def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> t
     """
     known_damaged: set[ShardOffer] = set()
     while True:
-        survey = gather_survey(engine, new_number, known_damaged)
+        reports = gather_recovery_reports(engine, new_number, known_damaged)
         damaged = set[ShardOffer]()
-        decision = choose(survey.offers)
-        if is_intact and survey.num_intact == len(survey.offers):
+        decision = choose(reports.offers)
+        if is_intact and reports.num_intact == len(reports.offers):
             assert isinstance(decision, RestorePlan)
-            origin = replace(_origin_in_members(engine, decision, survey), is_intact=True)
-            return survey, origin, engine.state.weight_digests
+            origin = replace(_origin_in_members(engine, decision, reports), is_intact=True)
+            return reports, origin, engine.state.weight_digests
         if isinstance(decision, LostState):
-            origin = _origin_of_new_job(engine, new_number, decision, survey)
+            origin = _origin_of_new_job(engine, new_number, decision, reports)
         else:
-            align_buffers(engine.stage.layers, engine.member.world(), survey.buffer_reports)
-            origin = _origin_in_members(engine, decision, survey)
+            align_buffers(engine.stage.layers, engine.member.world(), reports.buffer_reports)
+            origin = _origin_in_members(engine, decision, reports)
         served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
         if isinstance(decision, RestorePlan) and engine.member.config.snapshot.verify:
             state_digests = {shard: digests.state for shard, digests in served.items()}
             damaged = find_damaged_shards(engine, decision, known_damaged, state_digests)
-        table = torch.tensor([len(damaged), *_combined(engine.stage, served.values())], dtype=torch.int64)
-        engine.member.world().all_reduce(table)
-        num_damaged, total, *weight_digests = table.tolist()
+        sums = torch.tensor([len(damaged), *_combined(engine.stage, served.values())], dtype=torch.int64)
+        engine.member.world().all_reduce(sums)
+        num_damaged, total, *weight_digests = sums.tolist()
         if num_damaged:
             known_damaged |= damaged
             continue
@@ -202,10 +204,10 @@ def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> t
                 f"the state of step {origin.version} to restore from {origin.name} has digest {unsigned(total):016x}, "
                 f"but {origin.announced_digest:016x} was announced"
             )
-        return survey, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
+        return reports, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
 
 
-def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, survey: Survey) -> Origin:
+def _origin_of_new_job(engine: "PipelineEngine", number: int, lost: LostState, reports: RecoveryReports) -> Origin:
     """Fill new shards from the initial weights or a checkpoint, as the members have no complete state.
 
     Raises Unrecoverable instead if the job has committed a step.
@@ -216,8 +218,8 @@ def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, sur
         why = (
             f"more workers failed at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
         )
-        if survey.damaged:
-            why = f"and damaged: {', '.join(survey.damaged)}"
+        if reports.damaged:
+            why = f"and damaged: {', '.join(reports.damaged)}"
         raise Unrecoverable(
             f"shards {list(lost.shards)} of step {lost.version} are gone with all their snapshots; {why}. "
             f"{engine.member.checkpoints.advice()}"
@@ -234,11 +236,11 @@ def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, sur
         version, total = load_checkpoint(engine, shards, folder)
         name = f"checkpoint {folder}"
         if not load_buffers(layers, engine.member.world(), folder):
-            align_buffers(layers, engine.member.world(), survey.buffer_reports)
+            align_buffers(layers, engine.member.world(), reports.buffer_reports)
     else:
         choose_denormals(engine.member, Denormals.FLUSH)
-        align_buffers(layers, engine.member.world(), survey.buffer_reports)
-        align_weights(layers, engine.member.world(), survey.buffer_reports)
+        align_buffers(layers, engine.member.world(), reports.buffer_reports)
+        align_weights(layers, engine.member.world(), reports.buffer_reports)
         shards.optimizer.initialise(_initial_shard(layers, engine.member.world(), shards.layout.ranges(shards.index)))
     return Origin(
         version=version,
@@ -257,27 +259,27 @@ def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, sur
 def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
     """Return the initial values of this worker's shard in float32, building one layer at a time."""
     pieces = list[torch.Tensor]()
-    impressions = list[int]()  # a fingerprint of each unit's values, which members compare
-    for unit, (start, stop) in enumerate(layers.table.unit_bounds):
+    fingerprints = list[int]()  # a fingerprint of each unit's values, which members compare
+    for unit, (start, stop) in enumerate(layers.parameter_table.unit_bounds):
         wanted = intersect(ranges, [(start, stop)])
         values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
         pieces += [values[first - start : last - start] for first, last in wanted]
-        impressions += impression(values)
-    compare_impressions(layers, group, impressions)
+        fingerprints += impression(values)
+    compare_fingerprints(layers, group, fingerprints)
     return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 
 
-def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
+def _origin_in_members(engine: "PipelineEngine", decision: RestorePlan, reports: RecoveryReports) -> Origin:
     """Describe the chosen state that the members hold, with the shards and snapshots that this worker has of it."""
     kept = engine.state.kept_shards()
     source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
     if source is None:
         layout = cut(
-            engine.stage.layers.table.unit_sizes(),
+            engine.stage.layers.parameter_table.unit_sizes(),
             len(decision.holders),
             engine.member.config.parallelism.zero_layout,
-            buckets=survey.layouts[decision.layout_epoch],
+            buckets=reports.layouts[decision.layout_epoch],
         )
     else:
         layout = source.layout
@@ -290,16 +292,16 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
         holders=decision.holders,
         servers=decision.servers,
         parts=parts,
-        scalars=survey.scalars[decision.version],
+        scalars=reports.scalars[decision.version],
         source=source,
-        announced_digest=survey.state_digests.get(decision.version),
+        announced_digest=reports.state_digests.get(decision.version),
     )
 
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
     """Digest the shards of the state to restore that this worker was chosen to verify; return them by shard."""
     return {
-        shard: digest_part(origin.parts[shard], stage.layers.table.unit_bounds, stage.weights.dtype)
+        shard: digest_part(origin.parts[shard], stage.layers.parameter_table.unit_bounds, stage.weights.dtype)
         for shard, server in enumerate(origin.servers)
         if server == worker_id
     }
@@ -311,7 +313,7 @@ def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]
     First comes the digest of its shards, then that of their weights in each unit. The sum over all workers is the
     digest of the whole state.
     """
-    bounds = stage.layers.table.unit_bounds
+    bounds = stage.layers.parameter_table.unit_bounds
     units = [combine(digests.units[unit] for digests in part_digests) for unit in range(len(bounds))]
     return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
 
@@ -337,44 +339,44 @@ class Restored:
     digest: int
     weight_digests: tuple[int, ...]
     migration: Migration
-    salvage: Salvage
+    remaining_work: RemainingWork
     commits_step: bool
     is_intact: bool
 
 
-def _planned_layout(engine: "LayersEngine") -> Layout:
+def _planned_layout(engine: "PipelineEngine") -> Layout:
     """Return which elements of the optimizer state each member owns under the present plan."""
     return engine.plan.shard_layout(
-        engine.stage.layers.table.unit_sizes(), engine.member.config.parallelism.zero_layout
+        engine.stage.layers.parameter_table.unit_sizes(), engine.member.config.parallelism.zero_layout
     )
 
 
-def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> bool:
+def _keeps_layout(engine: "PipelineEngine", reports: RecoveryReports, origin: Origin) -> bool:
     """Return whether survivors can keep their shards, as each replacement takes exactly its predecessor's place.
 
     All members come to the same answer.
     """
-    offers = [survey.offers[worker_id] for worker_id in engine.plan.worker_ids]
+    offers = [reports.offers[worker_id] for worker_id in engine.plan.worker_ids]
     holders = engine.plan.holders(engine.member.config.snapshot.copies)
     return (
-        not survey.damaged
+        not reports.damaged
         and is_swap(offers, holders, origin.layout_number, origin.version)
         and origin.layout == _planned_layout(engine)
     )
 
 
-def _is_join(survey: Survey, origin: Origin) -> bool:
+def _is_join(reports: RecoveryReports, origin: Origin) -> bool:
     """Return whether workers are added to a healthy job, whose members all have their shards and snapshots.
 
     All members come to the same answer.
     """
-    num_holders = sum(map(bool, survey.offers.values()))
-    return not survey.damaged and survey.num_intact == num_holders == origin.layout.num_shards < len(survey.offers)
+    num_holders = sum(map(bool, reports.offers.values()))
+    return not reports.damaged and reports.num_intact == num_holders == origin.layout.num_shards < len(reports.offers)
 
 
-def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShards:
+def _shards_in_kept_layout(engine: "PipelineEngine", origin: Origin) -> LocalShards:
     """Return this worker's shards in a layout that stays: a survivor's own ones, or empty ones to be filled."""
-    if origin.source is None or not origin.source.is_proved:
+    if origin.source is None or not origin.source.is_verified:
         return _make_empty_shards(engine, origin.layout_number)
     origin.source.resume_at(
         origin.version, engine.plan.worker_ids, engine.plan.holders(engine.member.config.snapshot.copies)
@@ -382,7 +384,7 @@ def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShard
     return origin.source
 
 
-def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
+def _make_empty_shards(engine: "PipelineEngine", number: int) -> LocalShards:
     """Allocate this worker's shard and snapshots for the present plan, unfilled; `number` identifies the layout."""
     rule = engine.optimizer_handle.rule
     config = engine.member.config
@@ -392,58 +394,58 @@ def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
     # neighbours repeat the step on the host, so the owner steps there as well
     device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else engine.stage.device
 
-    def make_copy(shard: int) -> ShardCopy:
-        return ShardCopy(layout.ranges(shard), rule.schema.kinds, rule)
+    def make_snapshot(shard: int) -> ShardSnapshot:
+        return ShardSnapshot(layout.ranges(shard), rule.schema.kinds, rule)
 
     return LocalShards(
         layout_number=number,
         index=index,
         layout=layout,
         optimizer=make_shard(rule, layout.ranges(index), device),
-        pool=Pool(
+        snapshots=Snapshots(
             engine.member.world(),
             layout_epoch=number,
             holders=plan.holders(config.snapshot.copies),
-            make_copy=make_copy,
+            make_snapshot=make_snapshot,
         ),
         mode=config.snapshot.mode,
         owners=plan.worker_ids,
     )
 
 
-def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
+def restore(engine: "PipelineEngine", *, is_intact: bool = False) -> Restored:
     """Give this worker everything that it needs to continue in the new layout.
 
     When all is intact, no digests are computed here, as the next vote proves the whole state in any case.
     """
     stage = engine.stage
     for earlier in engine.state.kept_shards():
-        earlier.catch_up(engine.plan.worker_ids)
+        earlier.update_orphaned_snapshots(engine.plan.worker_ids)
     new_number = engine.state.next_number(engine.member.entered_epoch)
-    survey, origin, weight_digests = choose_origin(engine, new_number, is_intact)
-    is_join = _is_join(survey, origin)
+    reports, origin, weight_digests = choose_origin(engine, new_number, is_intact)
+    is_join = _is_join(reports, origin)
     if is_join and origin.source is not None:
         origin.source.free_before(origin.version)
     if origin.filled is not None:
         shards = origin.filled
-    elif _keeps_layout(engine, survey, origin):
+    elif _keeps_layout(engine, reports, origin):
         shards = _shards_in_kept_layout(engine, origin)
     else:
         shards = _make_empty_shards(engine, new_number)
     index = engine.member.index
     had_damaged_weights = not origin.is_intact and discard_damaged_weights(engine, origin.version, weight_digests)
     scales = Scales.from_scalars(origin.scalars)
-    salvaged = salvage(
+    remaining_work = find_remaining_work(
         engine.plan,
         index,
-        survey.computed_work,
+        reports.computed_work,
         origin.version,
-        costs=engine.pacing.costs,
-        speeds=engine.pacing.speeds(engine.plan),
+        costs=engine.planner.costs,
+        speeds=engine.planner.speeds(engine.plan),
         had_damaged_weights=had_damaged_weights,
         scales=scales,
     )
-    if salvaged.discards_sums:
+    if remaining_work.discards_sums:
         stage.gradients.begin()
     units = [bucket.units for bucket in engine.plan.buckets if index in bucket.members]
     stage.hold(engine.plan.layers[index], units, origin.version)
@@ -456,8 +458,8 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
         digest=origin.announced_digest,
         weight_digests=weight_digests,
         migration=_make_migration(engine, shards, origin, set_aside, weight_bytes, is_join=is_join),
-        salvage=salvaged,
-        commits_step=survey.lags_behind(origin.version),
+        remaining_work=remaining_work,
+        commits_step=reports.is_uncommitted_somewhere(origin.version),
         is_intact=origin.is_intact,
     )
 
@@ -465,14 +467,14 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
 # -- weights: needed at once -----------------------------------------------------------------------------------
 
 
-def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[str, list[int]]]:
+def _fetch_weights(engine: "PipelineEngine", origin: Origin) -> tuple[int, dict[str, list[int]]]:
     """Give every member the weights that it lacks for its new layers, from the old shards. Collective.
 
     Returns bytes received here, and by worker id the units for which it has gradient sums set aside.
     """
     stage = engine.stage
     weights = stage.weights
-    bounds = stage.layers.table.unit_bounds
+    bounds = stage.layers.parameter_table.unit_bounds
     lacking = weights.missing_units(origin.version)
     reports = gather_json(engine.member.world(), [lacking, sorted(stage.gradients.set_aside)])
     rows = dict(zip(engine.plan.worker_ids, reports, strict=True))
@@ -496,7 +498,7 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
 
 
 def _make_migration(
-    engine: "LayersEngine",
+    engine: "PipelineEngine",
     shards: LocalShards,
     origin: Origin,
     set_aside: Mapping[str, Sequence[int]],
@@ -511,7 +513,7 @@ def _make_migration(
     """
     index_of = {worker_id: index for index, worker_id in enumerate(engine.plan.worker_ids)}
     placements = ((shard, index_of[holder]) for shard, holders in enumerate(origin.holders) for holder in holders)
-    kept_copies = set(placements if shards.layout_number == origin.layout_number else ())
+    kept_snapshots = set(placements if shards.layout_number == origin.layout_number else ())
     sums_remap, sums_target = send_sums_to_owners(engine.stage, engine.member.world(), shards, set_aside, SUMS_TAG)
     return Migration(
         shards,
@@ -522,12 +524,12 @@ def _make_migration(
         sums_remap=sums_remap,
         sums_target=sums_target,
         weight_bytes=weight_bytes,
-        kept_copies=kept_copies,
+        kept_snapshots=kept_snapshots,
         is_join=is_join,
     )
 
 
-def _remap_shards(engine: "LayersEngine", shards: LocalShards, origin: Origin) -> Remap:
+def _remap_shards(engine: "PipelineEngine", shards: LocalShards, origin: Origin) -> Remap:
     """Prepare the transfer that fills the new shards from `origin`; a worker that keeps its shard only sends."""
     move = origin.layout, shards.layout, origin.holders, engine.plan.worker_ids
     if shards is origin.source:
@@ -537,4 +539,4 @@ def _remap_shards(engine: "LayersEngine", shards: LocalShards, origin: Origin) -
         target = Part(ranges=shards.layout.ranges(shards.index), tensors=shards.optimizer.staging().tensors)
     background = engine.member.config.elasticity.background_migration
     kinds = shards.optimizer.rule.schema.kinds
-    return Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, patient=background)
+    return Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, low_priority=background)

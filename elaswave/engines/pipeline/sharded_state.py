@@ -28,7 +28,7 @@ from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, as_float
 from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import MASTER
-from elaswave.state.zero.snapshots import DeviceExchange, Pool
+from elaswave.state.zero.snapshots import DeviceExchange, Snapshots
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +82,7 @@ def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Shar
 
 
 def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
-    """Pack what holders need to repeat the optimizer's step on a snapshot; see `ShardCopy`.
+    """Pack what holders need to repeat the optimizer's step on a snapshot; see `ShardSnapshot`.
 
     That is the gradient, and as a second row the weights to `start` from, if they differ from the committed ones.
     """
@@ -98,7 +98,8 @@ class LocalShards:
         index: the index of the worker's own shard.
         mode: how the copies follow their owners.
         owners: the worker id of each shard's owner.
-        is_proved: every member has proved that its part of this layout has arrived; before that, recovery can't use it.
+        is_verified: every member has proved that its part of this layout has arrived; before that, recovery can't use
+        it.
         digests: for each recent version the digest of every shard, as its owner announced it.
     """
 
@@ -106,21 +107,21 @@ class LocalShards:
     index: int
     layout: Layout
     optimizer: ShardedOptimizer
-    pool: Pool
+    snapshots: Snapshots
     mode: SnapshotMode = SnapshotMode.STATE
     owners: Sequence[str] = ()
-    is_proved: bool = False
+    is_verified: bool = False
     digests: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
     def offers(self) -> tuple[snapshot_ring.ShardOffer, ...]:
         """List the versions of shards that a recovery can get from this worker; none until the layout is verified."""
-        return self.pool.offers(self.optimizer.versions) if self.is_proved else ()
+        return self.snapshots.offers(self.optimizer.versions) if self.is_verified else ()
 
     def state(self, shard: int, version: int) -> ShardSlot:
         """Return a shard as of step `version`: this worker's own, or its snapshot of another worker's."""
         if shard == self.index:
             return self.optimizer.state(version)
-        return self.pool.copies[shard].state(version)
+        return self.snapshots.copies[shard].state(version)
 
     def part(self, shard: int, version: int) -> Part:
         """Return a shard as of step `version` with its ranges in the whole state, as the source of a transfer."""
@@ -129,12 +130,12 @@ class LocalShards:
     def digest(self, shard: int, version: int) -> int:
         return digest(self.layout.ranges(shard), self.state(shard, version).tensors)
 
-    def damaged_copies(self, version: int) -> list[int]:
+    def damaged_snapshots(self, version: int) -> list[int]:
         """Return the shards whose snapshot here differs from the digest that its owner announced.
 
         Snapshots of other versions are not checked.
         """
-        complete = [shard for shard, copy in self.pool.copies.items() if version in copy.versions]
+        complete = [shard for shard, copy in self.snapshots.copies.items() if version in copy.versions]
         return [shard for shard in complete if self._is_damaged(shard, version)]
 
     def _is_damaged(self, shard: int, version: int) -> bool:
@@ -142,25 +143,25 @@ class LocalShards:
 
     def is_complete(self, version: int) -> bool:
         """Return whether this worker has a version of its own shard and of all its snapshots, in a verified layout."""
-        copies = self.pool.copies.values()
-        return self.is_proved and version in self.digests and all(version in copy.versions for copy in copies)
+        copies = self.snapshots.copies.values()
+        return self.is_verified and version in self.digests and all(version in copy.versions for copy in copies)
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
         """Return functions that touch the memory that the next step fills; call this before this step's snapshots.
 
         The functions overwrite that memory, so there are none for a layout that is in use already.
         """
-        if self.is_proved:
+        if self.is_verified:
             return []
         tasks: list[Callable[[], object]] = [self.optimizer.prefault]
         if not isinstance(self.optimizer, DeviceOptimizer):
-            tasks += [copy.prefault_update for copy in self.pool.copies.values()]
-        with_two_versions = self.pool.copies.values() if self.mode is SnapshotMode.STATE else ()
+            tasks += [copy.prefault_update for copy in self.snapshots.copies.values()]
+        with_two_versions = self.snapshots.copies.values() if self.mode is SnapshotMode.STATE else ()
         return [*tasks, *(task for copy in with_two_versions for task in copy.prefault_tasks())]
 
     def free_before(self, version: int) -> None:
         """Free the memory that only a rollback behind this version needs, in the shard and in all snapshots."""
-        for shard in (self.optimizer, *self.pool.copies.values()):
+        for shard in (self.optimizer, *self.snapshots.copies.values()):
             shard.free_before(version)
 
     def resume_at(self, version: int, owners: Sequence[str], holders: Sequence[Sequence[int]]) -> None:
@@ -171,7 +172,7 @@ class LocalShards:
         self.owners = owners
         self.optimizer.select(version)
         self.optimizer.discard(version + 1)
-        self.pool.resume_at(version, holders)
+        self.snapshots.resume_at(version, holders)
         self.digests.pop(version + 1, None)
 
     def step(
@@ -201,7 +202,7 @@ class LocalShards:
         optimizer = self.optimizer
         is_on_device = isinstance(optimizer, DeviceOptimizer)
         update = None
-        if self.pool.holders[self.index] and (exchange is not None or not is_on_device):
+        if self.snapshots.holders[self.index] and (exchange is not None or not is_on_device):
             update = _update_of(gradient, start)
         committed = optimizer.committed
         slot = optimizer.step(gradient, scale, start)
@@ -209,40 +210,42 @@ class LocalShards:
         assert committed is not None
         assert slot.version is not None
         if update is not None and is_on_device and exchange is not None:  # the wait for the digests covers it
-            self.pool.start_update_on_device(slot.version, slot.scalars, update, scale, exchange)
+            self.snapshots.start_update_on_device(slot.version, slot.scalars, update, scale, exchange)
         elif update is not None:
-            self.pool.start_update(slot.version, slot.scalars, update, scale)
+            self.snapshots.start_update(slot.version, slot.scalars, update, scale)
             # Once the holders have it, this worker's failure no longer costs the step. That of another one is raised
             # again by the next wait: no recovery may use the new version before the old one's digest was compared.
             with suppress(PeerLost):
-                self.pool.await_messages()
+                self.snapshots.await_messages()
         before = optimizer.on_device(committed).tensors if settings.verify else {}
         after = optimizer.on_device(slot.version).tensors
-        bounds = stage.layers.table.unit_bounds
+        bounds = stage.layers.parameter_table.unit_bounds
         old_digest, new_digests = digest_before_and_after(
-            optimizer.ranges, before, after, bounds, stage.weights.dtype, self.pool.read
+            optimizer.ranges, before, after, bounds, stage.weights.dtype, self.snapshots.read
         )
         return slot, old_digest, new_digests
 
-    def renew_copies(self) -> None:
+    def update_snapshots(self) -> None:
         """Bring all snapshots to the version that was just committed, so that the next update can follow."""
         if self.mode is SnapshotMode.GRADIENT:
-            for copy in self.pool.copies.values():
-                copy.advance()
+            for copy in self.snapshots.copies.values():
+                copy.apply_update_in_place()
         else:
-            self.pool.start_state(*self.optimizer.committed_slot())
+            self.snapshots.start_state(*self.optimizer.committed_slot())
 
-    def catch_up(self, alive: Collection[str]) -> None:
+    def update_orphaned_snapshots(self, alive: Collection[str]) -> None:
         """Apply the last update to snapshots whose owner is not `alive`, so that its newest state can be restored.
 
         Copies of others keep an older version instead, in case that a newer one is damaged. A damaged copy stays as it
         is, as its next version would be damaged without anybody noticing.
         """
-        copies = self.pool.copies.items()
-        lagging = {shard: copy for shard, copy in copies if copy.is_behind and self.owners[shard] not in alive}
+        copies = self.snapshots.copies.items()
+        lagging = {
+            shard: copy for shard, copy in copies if copy.has_unapplied_update and self.owners[shard] not in alive
+        }
         for shard, copy in lagging.items():
             if not self._is_damaged(shard, copy.versions[0]):
-                copy.catch_up()
+                copy.apply_update()
 
     def record_digests(self, version: int, digests: Sequence[int]) -> None:
         """Store the digests of all shards for a version, keeping only the three newest versions."""
@@ -310,7 +313,7 @@ class ShardedState:
         if self._migration is not None:
             self._migration.abandon()
         for shards in self.kept_shards():
-            shards.pool.stop_transfer()
+            shards.snapshots.stop_transfer()
 
     def enter(
         self,
@@ -347,11 +350,11 @@ class ShardedState:
         """Digest of the own shard as it arrived in a new layout; 0 once the layout is proved complete."""
         return self.migration.digest if self.migration.is_pending else 0
 
-    def damaged_copies(self, step: int) -> int:
+    def damaged_snapshots(self, step: int) -> int:
         """Return the number of damaged snapshots here; they are only checked every `snapshot.scrub_steps`."""
         every = self._settings.scrub_steps
         scrubbed = every and step % every == 0 and not self.migration.is_pending
-        return len(self.shards.damaged_copies(step)) if scrubbed else 0
+        return len(self.shards.damaged_snapshots(step)) if scrubbed else 0
 
     def check_vote(self, step: int, vote: Vote) -> None:
         """Check that all members computed with the weights committed in `step`; and that a new layout is intact."""
@@ -359,8 +362,8 @@ class ShardedState:
             self.check_arrived(step, vote.digests)
         if vote.damaged_weights:
             raise self._damage_error(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
-        if vote.damaged_copies:
-            raise self._damage_error(step, f"snapshots of step {step} are damaged: {vote.damaged_copies}")
+        if vote.damaged_snapshots:
+            raise self._damage_error(step, f"snapshots of step {step} are damaged: {vote.damaged_snapshots}")
 
     def check_commit(self, step: int, reports: Sequence[CommitReport]) -> None:
         """Check that no member made its new version from a damaged shard of `step`, the last committed one."""
@@ -372,7 +375,7 @@ class ShardedState:
         if combine(digests) != self._digest:
             raise self._damage_error(step, f"what arrived of step {step} in a new layout is not what was sent")
         self.shards.record_digests(step, digests)
-        self.shards.is_proved = True
+        self.shards.is_verified = True
         self.migration.is_pending = False
 
     def _damage_error(self, step: int, message: str) -> CorruptState:

@@ -27,7 +27,7 @@ from elaswave.core.collective_backend import Carrying, Via
 from elaswave.core.engine import StepResult
 from elaswave.core.step import exchange_reports
 from elaswave.engines.pipeline import rescaling
-from elaswave.engines.pipeline.exchange import UpdateExchange, carried_groups
+from elaswave.engines.pipeline.exchange import UpdateExchange, groups_for_backend
 from elaswave.engines.pipeline.gathering import gather_weights
 from elaswave.engines.pipeline.sharded_state import ShardDigests, select_ranges
 from elaswave.engines.pipeline.vote import (
@@ -52,16 +52,16 @@ from elaswave.state.numerics.norm import clip_scale, limbs_of, norm_from_limbs, 
 from elaswave.state.zero.optimizer import DeviceOptimizer
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 BLOCK = 1 << 18
 """Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
 
 
-class LayersStep:
+class PipelineStep:
     """The phases that end a step, which `core.step` calls in order, and the results that each leaves for the next."""
 
-    def __init__(self, engine: "LayersEngine") -> None:
+    def __init__(self, engine: "PipelineEngine") -> None:
         self._engine = engine
         self._accepted: AcceptedStep | None = None  # the step's loss, norm and rates, once the vote has passed
         self._gradient: torch.Tensor | None = None  # this member's shard of the sum
@@ -119,7 +119,7 @@ class LayersStep:
         step = member.step + 1
         assert self._new_digests is not None
         with member.part(StepPart.COMMIT):
-            engine.shards.pool.finish()
+            engine.shards.snapshots.finish()
             own_report = CommitReport(engine.saver.is_busy, self._was_shard_damaged, engine.governor.applied_mhz())
             world = member.world()
             with_summaries = partial(
@@ -127,7 +127,7 @@ class LayersStep:
                 world,
                 shards=digests_by_rank(self._new_digests.state),
                 units=digest_sums(self._new_digests.units if member.config.snapshot.verify_weights else ()),
-                speeds=sparse_rows(world, engine.pacing.report(member, step)),
+                speeds=sparse_rows(world, engine.planner.report(member, step)),
             )
             saving = member.checkpoints.save_report(is_copying=engine.saver.is_busy)
             rows, summaries = exchange_reports(member, world, [saving, own_report], with_summaries)
@@ -153,7 +153,7 @@ class LayersStep:
         """Emit the event of the commit, and close the open step."""
         engine = self._engine
         member = engine.member
-        pool = engine.shards.pool
+        snapshots = engine.shards.snapshots
         accepted = self._accepted
         assert accepted is not None
         member.recorder.emit(
@@ -169,13 +169,13 @@ class LayersStep:
             micro_batches=sorted(engine.model_handle.losses),
             counted=len(accepted.vote.losses),
             step_s=result.seconds,
-            copied_bytes=pool.bytes_sent,
+            copied_bytes=snapshots.bytes_sent,
             **engine.governor.event_fields(engine.open_step.busy_s, result.seconds),
             **engine.rechecks.event_fields(),
             **member.device_usage(),
             **_transport_fields(engine),
         )
-        pool.bytes_sent = 0
+        snapshots.bytes_sent = 0
         engine.stage.gradients.forget_records()
         engine.open_step.close()
 
@@ -186,15 +186,15 @@ class LayersStep:
         retain_freed_memory()
         engine.set_tasks(engine.plan.tasks)
         member.reach(StepPart.SNAPSHOT)
-        engine.shards.renew_copies()
+        engine.shards.update_snapshots()
         engine.saver.save_if_due(is_anyone_busy=any(report.is_writing for report in self._reports))
         engine.governor.compare_applied([report.mhz for report in self._reports], member.step)
-        if engine.stage.layers.listed.modules:
+        if engine.stage.layers.script_modules.modules:
             engine.stage.weights.await_arrival()  # the script may read them from here on
-        engine.pacing.learn(member, member.step, self._speed_reports)
+        engine.planner.learn(member, member.step, self._speed_reports)
 
 
-def _transport_fields(engine: "LayersEngine") -> CommitFields:
+def _transport_fields(engine: "PipelineEngine") -> CommitFields:
     """Return the commit event's fields about the collective backend.
 
     A step counts as carried by NCCL only if its activations were, too.
@@ -204,25 +204,29 @@ def _transport_fields(engine: "LayersEngine") -> CommitFields:
     return {} if collective_backend.used is Collectives.NCCL and engine.open_step.sends_through_host else fields
 
 
-def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
+def _reduce_and_vote(engine: "PipelineEngine") -> tuple[torch.Tensor, Vote]:
     """Reduce the gradients and vote; return this member's shard of the summed gradient, and the checked vote."""
     with engine.member.part(StepPart.REDUCE):
-        work = partial(_reduce_audited, engine, engine.migration.take_sums())
-        groups = carried_groups(engine)
-        carry = partial(
-            engine.member.collective_backend.carry, engine.member.world(), groups, engine.stage.device, work
+        reduce_by_backend = partial(_reduce_audited, engine, engine.migration.take_sums())
+        groups = groups_for_backend(engine)
+        reduce = partial(
+            engine.member.collective_backend.carry,
+            engine.member.world(),
+            groups,
+            engine.stage.device,
+            reduce_by_backend,
         )
-        gradient, audit = carry()
+        gradient, audit = reduce()
         while engine.rechecks.rejects_sums(audit):
             del gradient  # the next try needs its memory
-            gradient, audit = carry()
+            gradient, audit = reduce()
     engine.migration.finish()
-    engine.shards.pool.finish()
+    engine.shards.snapshots.finish()
     engine.saver.await_arrival(engine.member.communicator.await_device)
     with engine.member.part(StepPart.VOTE):
         vote = _vote(engine, gradient)
-        if vote.damaged_copies:
-            engine.rechecks.review_copies()
+        if vote.damaged_snapshots:
+            engine.rechecks.review_snapshots()
         ends_join = engine.migration.is_join and engine.migration.is_pending
         engine.state.check_vote(engine.member.step, vote)
         if ends_join:
@@ -245,18 +249,18 @@ def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares
 
 
 def _reduce_audited(
-    engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via
+    engine: "PipelineEngine", other_sums: torch.Tensor | None, backend_of: Via
 ) -> tuple[torch.Tensor, SumAudit | None]:
     """Reduce this member's shard of the gradient; return it with the digests that check the sums, if any.
 
     Only a few steps get such a check (audit). For `other_sums`, see `_reduce_shard`.
     """
     audit = engine.rechecks.new_audit()
-    return _reduce_shard(engine, other_sums, via, audit), audit
+    return _reduce_shard(engine, other_sums, backend_of, audit), audit
 
 
 def _reduce_shard(
-    engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via, audit: SumAudit | None
+    engine: "PipelineEngine", other_sums: torch.Tensor | None, backend_of: Via, audit: SumAudit | None
 ) -> torch.Tensor:
     """Reduce the gradients, and return this member's shard of the sum as a flat tensor.
 
@@ -277,7 +281,7 @@ def _reduce_shard(
     is_float = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
     for number, key, group in buckets:
-        backend = via(group)
+        backend = backend_of(group)
         block_size = BLOCK if engine.stage.device == CPU else _block_on_device(backend)
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
@@ -316,7 +320,7 @@ def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers
             audit.add_part(receiver, [(start, stop)], addends[start:stop])
 
 
-def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
+def _vote(engine: "PipelineEngine", gradient: torch.Tensor) -> Vote:
     """All-reduce the members' ballots, and return the result: the step's loss, gradient norm and damage counts.
 
     Raises CorruptState unless every micro-batch was counted exactly once.
@@ -344,7 +348,7 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
     return count_ballots(total, size, engine.stage.loss.targets_per_step)
 
 
-def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
+def _fill_in_ballot(engine: "PipelineEngine", gradient: torch.Tensor) -> Ballot:
     """Collect this member's losses, summed layers, squared norm and damage counts for the vote."""
     member = engine.member
     shards = engine.shards
@@ -365,7 +369,7 @@ def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
         limbs=limbs_of(squares, rescaling.common_exponent(engine)),
         digests={shards.index: engine.state.arrived_digest},
         damaged_weights=len(stage.weights.differing_units(units, engine.state.weight_digests, digests)),
-        damaged_copies=engine.state.damaged_copies(member.step),
+        damaged_snapshots=engine.state.damaged_snapshots(member.step),
         fit=rescaling.encode_fit(engine),
         renormalized_rows=encode_renormalized_rows(stage),
         expert_loads=encode_expert_loads(stage),

@@ -46,7 +46,8 @@ class Vote:
         limbs: fixed-point sum of the squares of the whole gradient, as it was summed.
         digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved
             complete.
-        damaged_weights, damaged_copies: how many units of the weights used in the step, and how many copies of shards,
+        damaged_weights, damaged_snapshots: how many units of the weights used in the step, and how many copies of
+        shards,
             are damaged on all members.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
@@ -59,7 +60,7 @@ class Vote:
     limbs: tuple[int, ...]
     digests: tuple[int, ...]
     damaged_weights: int = 0
-    damaged_copies: int = 0
+    damaged_snapshots: int = 0
     fit: tuple[int, ...] = ()
     renormalized_rows: tuple[int, ...] = ()
     expert_loads: tuple[int, ...] = ()
@@ -112,7 +113,7 @@ class Ballot:
     limbs: Sequence[int]
     digests: Mapping[int, int]
     damaged_weights: int = 0
-    damaged_copies: int = 0
+    damaged_snapshots: int = 0
     fit: Sequence[int] | np.ndarray = ()
     renormalized_rows: Sequence[int] | np.ndarray = ()
     expert_loads: Sequence[int] | np.ndarray = ()
@@ -173,7 +174,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
     sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
     sections.limbs[:] = ballot.limbs
-    sections.damages[:] = ballot.damaged_weights, ballot.damaged_copies
+    sections.damages[:] = ballot.damaged_weights, ballot.damaged_snapshots
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
     sections.expert_loads[:] = ballot.expert_loads
@@ -187,7 +188,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
     sections = _Sections(size, total.numpy())
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
-    damaged_weights, damaged_copies = sections.damages.tolist()
+    damaged_weights, damaged_snapshots = sections.damages.tolist()
     return Vote(
         losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
         correction=targets_per_step / weight if weight else 0.0,
@@ -195,7 +196,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         limbs=tuple(sections.limbs.tolist()),
         digests=tuple(map(unsigned, sections.digests.tolist())),
         damaged_weights=damaged_weights,
-        damaged_copies=damaged_copies,
+        damaged_snapshots=damaged_snapshots,
         fit=tuple(sections.fit.tolist()),
         renormalized_rows=tuple(sections.renormalized_rows.tolist()),
         expert_loads=tuple(sections.expert_loads.tolist()),
@@ -263,7 +264,7 @@ def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], v
     """Move the routers' biases within `shard`, which has the elements `ranges`, to balance the experts' loads."""
     rates = stage.layers.bias_rates
     for index, (start, stop) in _row_bounds(stage, rates).items():
-        bias = stage.layers.table.parameters[index]
+        bias = stage.layers.parameter_table.parameters[index]
         change = bias_change(torch.tensor(vote.expert_loads[start:stop]), rates[index])
         bounds = [(bias.start, bias.stop)]
         parts = [change[first - bias.start : last - bias.start] for first, last in intersect(ranges, bounds)]
@@ -275,7 +276,7 @@ def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vot
     """Apply `max_norm` within `shard`, which has the elements `ranges`, to rows that any member has renormalised."""
     counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
     for index, (start, stop) in _row_bounds(stage, stage.layers.norm_limits).items():
-        parameter = stage.layers.table.parameters[index]
+        parameter = stage.layers.parameter_table.parameters[index]
         rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))
         weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
         if len(rows) and weights is not None:
@@ -286,5 +287,5 @@ def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vot
 def _row_bounds(stage: Stage, parameters: Collection[int]) -> dict[int, Range]:
     """Return, by parameter index, the range of the parameter's rows among the rows of all these parameters."""
     indices = sorted(parameters)
-    sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
+    sizes = [stage.layers.parameter_table.parameters[index].shape[0] for index in indices]
     return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

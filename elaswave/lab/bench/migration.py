@@ -22,7 +22,7 @@ from elaswave.config import Config, ZeroLayout, from_mapping
 from elaswave.control.detector import Timeouts
 from elaswave.core.recovery import rearrange
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
-from elaswave.engines.selection import layers_of
+from elaswave.engines.selection import pipeline_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import connect_job
 from elaswave.lab.bench.attempts import attempts_made
@@ -270,7 +270,7 @@ class _Training:
         """Join the job as one worker, with a model whose layers each take at least `layer_s` seconds in forward."""
         self.first_forward: dict[int, float] = {}
         self.job = connect_job(config, probe=self._reached)
-        self.engine = layers_of(self.job)
+        self.engine = pipeline_of(self.job)
         self.model = self.job.pipeline(Blocks(layers, width, layer_s), Vectors(SEQUENCE_LENGTH, width))
         optimizer = self.job.shard(optimizer_maker(config.optimizer), self.model, schedule=schedule_of(config))
         self._attempts = attempts_made(self.job, self.model, optimizer)

@@ -8,7 +8,7 @@ from typing import Any
 
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, SnapshotMode, from_mapping, load
-from elaswave.engines.selection import layers_of
+from elaswave.engines.selection import pipeline_of
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import sizes
 from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
@@ -126,7 +126,7 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
 class Sender(LayersTrainer):
     def figures(self) -> dict[str, float | None]:
         """Return the MiB that this worker sends to its neighbours per step for snapshots, computed from its shard."""
-        shards = layers_of(self.job).shards
+        shards = pipeline_of(self.job).shards
         settings = self.job.member.config.snapshot
         state_bytes = shards.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
         sent_bytes = state_bytes + 4 * shards.optimizer.num_elements  # the float32 gradient is sent in both modes

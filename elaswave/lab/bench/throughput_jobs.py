@@ -19,7 +19,7 @@ from elaswave.base.grouping import grouped
 from elaswave.config import Config, Schedule, from_mapping, load_command
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.dvfs.governor import Governor
-from elaswave.engines.selection import layers_of
+from elaswave.engines.selection import pipeline_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import paced
@@ -169,7 +169,7 @@ def _train(config: Config) -> None:
     """Train as one worker of a timed job, with layers that sleep for their time on the simulated device."""
     with join(config) as job:
         model = job.pipeline(paced.OnDevice(config.model, backward=1), paced.Numbers(config))
-        _follow_clock(layers_of(job).governor)
+        _follow_clock(pipeline_of(job).governor)
         model.stage.backward_weight = _at_pace(model.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for _ in attempts_made(job, model, optimizer):

@@ -29,7 +29,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
-from elaswave.engines.selection import layers_of
+from elaswave.engines.selection import pipeline_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import fine_tuning
@@ -79,9 +79,9 @@ class LayersTrainer:
 
     def figures(self) -> dict[str, float | None]:
         """Return the last loss, and the MiB that this worker holds for snapshots of its own and others' shards."""
-        shards = layers_of(self.job).shards
+        shards = pipeline_of(self.job).shards
         kept_bytes = shards.optimizer.state().raw.nbytes  # the previous version of its own shard
-        for copy in shards.pool.copies.values():
+        for copy in shards.snapshots.copies.values():
             kept_bytes += 2 * copy.state(copy.versions[0]).raw.nbytes  # a whole version, and room for the next
             kept_bytes += 4 * copy.num_elements  # the float32 gradient from which the next version can be computed
         return {"loss": self.job.loss, "snapshots_mib": kept_bytes / 2**20}

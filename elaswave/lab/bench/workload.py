@@ -26,7 +26,7 @@ class WholeModel(nn.Module):
         super().__init__()
         self.loss_sum = layers.loss_sum
         self.stack = nn.ModuleList([layers.build(number) for number in range(layers.num_layers)])
-        for weight in layers.table.parameters:
+        for weight in layers.parameter_table.parameters:
             (first, name), *others = weight.uses
             parameter = self.stack[first].get_parameter(name)
             for number, other in others:

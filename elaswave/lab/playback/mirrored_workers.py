@@ -91,7 +91,7 @@ class MirroredGroup(Group):
         self._exchange("reduce_scatter", x)
         yield lambda out: None
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> PendingMessage:
         """Send nothing, and return a completed handle; the cost of a message is recorded in `irecv`."""
         handle = PendingMessage(self.members[dst])
         handle.done = True
@@ -220,7 +220,7 @@ def _form_process_groups_at_once() -> None:
         """Construct a process group, wait until it has formed, and tell the NCCL stand-in its members' ranks."""
         start_forming(process_group, *arguments)
         process_group.thread.join()
-        _, *others = process_group._over_links.members
+        _, *others = process_group._builtin_group.members
         process_group._backend.ranks = (0, *(int(worker_id, 16) for worker_id in others))  # ids are ranks in hex
 
     replace(torch_group, "_problem", lambda *_: "")

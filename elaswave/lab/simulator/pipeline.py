@@ -56,7 +56,7 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
     An operation waits for its input from the neighbouring stage, which arrives `message` after it was computed. `total`
     has the cumulative costs of the layers, from 0.
     """
-    legs = {task.micro_batch: len(task.legs) for task in plan.tasks}
+    legs = {task.micro_batch: len(task.segments) for task in plan.tasks}
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
     waiting: dict[tuple[str, int, int], int] = {}
     now = list(begins)
@@ -67,7 +67,7 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
         while next_op[member] < len(ops[member]):
             op = ops[member][next_op[member]]
             # "F" is a forward pass, and "W" a weight gradient, which needs no message; a leg is one stage's part.
-            before = op.leg - 1 if op.kind == "F" else op.leg + 1
+            before = op.segment - 1 if op.kind == "F" else op.segment + 1
             if op.kind != "W" and 0 <= before < legs[op.micro_batch]:
                 needs = (op.kind, op.micro_batch, before)
                 if needs not in done:
@@ -75,7 +75,7 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
                     break
                 now[member] = max(now[member], done[needs] + message)
             now[member] += total[op.stop] - total[op.start]
-            gives = (op.kind, op.micro_batch, op.leg)
+            gives = (op.kind, op.micro_batch, op.segment)
             done[gives] = now[member]
             if gives in waiting:
                 awake.append(waiting.pop(gives))

@@ -58,26 +58,27 @@ class AdamW(torch.optim.Optimizer):
                 if parameter.grad is not None:
                     values = (parameter, self._state_of(parameter), parameter.grad)
                     single_group = {**group, "params": [parameter]}
-                    whole_stretch = torch.tensor([[0, parameter.numel()]])
-                    self._update(before=values, after=values, stretches=whole_stretch, group=single_group, scale=1.0)
+                    whole_range = torch.tensor([[0, parameter.numel()]])
+                    self._update(before=values, after=values, ranges=whole_range, group=single_group, scale=1.0)
         return loss
 
     @torch.no_grad()
-    def step_shard(self, before: Shard, after: Shard, stretches: Sequence[torch.Tensor], scale: float) -> None:
+    def step_shard(self, before: Shard, after: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:
         """Update a shard of many parameters at once, without changing its input.
 
         Args:
             before: the input shard; its gradient may be fixed-point sums.
             after: the output shard; a gradient tensor there, if any, receives the scaled gradient.
-            stretches: the elements of each parameter group, (s, 2) int64 begin and end, whose first parameter holds the
+            group_ranges: the elements of each parameter group, (s, 2) int64 begin and end, whose first parameter holds
+            the
                 step count for all of it. One more entry, if there is one, has the elements of no group: they are copied
                 unchanged.
         """
         count = len(self.param_groups)
-        for group, group_stretches in zip(self.param_groups, stretches[:count], strict=True):
-            self._update(before, after, group_stretches, group, scale)
-        for group_stretches in stretches[count:]:
-            loops.adamw(_tensors(before), _tensors(after), group_stretches, **NO_CHANGE)
+        for group, ranges in zip(self.param_groups, group_ranges[:count], strict=True):
+            self._update(before, after, ranges, group, scale)
+        for ranges in group_ranges[count:]:
+            loops.adamw(_tensors(before), _tensors(after), ranges, **NO_CHANGE)
 
     def _state_of(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
         state = self.state[parameter]
@@ -87,11 +88,11 @@ class AdamW(torch.optim.Optimizer):
         return state
 
     def _update(
-        self, before: Shard, after: Shard, stretches: torch.Tensor, group: Mapping[str, Any], scale: float
+        self, before: Shard, after: Shard, ranges: torch.Tensor, group: Mapping[str, Any], scale: float
     ) -> None:
         """Count a step of one parameter group, and write the update of its elements from `before` to `after`.
 
-        `stretches`: the (begin, end) of these elements. `scale` multiplies the gradient.
+        `ranges`: the (begin, end) of these elements. `scale` multiplies the gradient.
         """
         group_state = self._state_of(group["params"][0])
         group_state["step"].add_(1)
@@ -101,7 +102,7 @@ class AdamW(torch.optim.Optimizer):
         loops.adamw(
             _tensors(before),
             _tensors(after),
-            stretches,
+            ranges,
             scale=scale,
             decay=1 - lr * group["weight_decay"],
             first_weight=1 - beta1,

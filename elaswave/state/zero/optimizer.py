@@ -32,7 +32,7 @@ Views = list[tuple[nn.Parameter, dict[str, torch.Tensor]]]  # every parameter wi
 class StepsShard(Protocol):
     """An optimizer that can step a whole shard at once, without changing its input."""
 
-    def step_shard(self, before: Shard, after: Shard, stretches: Sequence[torch.Tensor], scale: float) -> None:
+    def step_shard(self, before: Shard, after: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:
         """Update a shard, see `AdamW.step_shard`. Each group has one parameter, which only holds the scalars."""
         ...
 
@@ -72,7 +72,8 @@ class ShardedOptimizer:
         allocate: (elements, dtype) -> zeroed memory.
 
     Attributes:
-        stretches: per parameter group (s, 2) int64, the (first, last) parts of the shard that belong to it; and a last
+        group_ranges: per parameter group (s, 2) int64, the (first, last) parts of the shard that belong to it; and a
+        last
             entry with frozen elements, if the model has any.
     """
 
@@ -97,7 +98,7 @@ class ShardedOptimizer:
             sentinel.grad = torch.zeros(1, dtype=torch.float32)
         steps_in_place = not isinstance(rule.make_optimizer([[sentinel] for sentinel in self._sentinels]), StepsShard)
         frozen_runs = [runs_in_shard(self.ranges, rule.groups.frozen)] if rule.groups.frozen else []
-        self.stretches = [
+        self.group_ranges = [
             torch.tensor(group_runs, dtype=torch.int64).view(-1, 2) for group_runs in (*runs_by_group, *frozen_runs)
         ]
         master = self._working_slots[0].tensors[MASTER]
@@ -221,7 +222,7 @@ class ShardedOptimizer:
         target = self._slots[self._other].tensors
         weights = source[MASTER] if start is None else start
         before = weights, source, gradient
-        optimizer.step_shard(before, (target[MASTER], target, None), self.stretches, scale)
+        optimizer.step_shard(before, (target[MASTER], target, None), self.group_ranges, scale)
 
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
@@ -428,7 +429,7 @@ class DeviceOptimizer(ShardedOptimizer):
         source = self._working_slots[self._current].tensors
         weights = source[MASTER] if start is None else start.to(self.device)
         before = weights, source, gradient.to(self.device, non_blocking=True)
-        optimizer.step_shard(before, (target.tensors[MASTER], target.tensors, None), self.stretches, scale)
+        optimizer.step_shard(before, (target.tensors[MASTER], target.tensors, None), self.group_ranges, scale)
         self._copy_to_host(index)
 
     def _step_in_place(

@@ -68,7 +68,7 @@ class Remap:
         add: add to the target instead of overwriting it; then an element may come from several sources. Values already
             in the target count, so the plan must not contain them. Floats are added in the order in which the plan
             first names their sources.
-        patient: let messages of other tags pass, see `Group.isend`.
+        low_priority: let messages of other tags pass, see `Group.isend`.
         tag: the tag of the messages; must differ between concurrent plans.
     """
 
@@ -81,7 +81,7 @@ class Remap:
         *,
         kinds: Mapping[str, torch.dtype] | None = None,
         add: bool = False,
-        patient: bool = False,
+        low_priority: bool = False,
         tag: int = TAG,
     ) -> None:
         self._group = group
@@ -90,7 +90,7 @@ class Remap:
         self._sources = {shard: _IndexedPart(part) for shard, part in sources.items()}
         self._target = _IndexedPart(target)
         self._adds = add
-        self._is_patient = patient
+        self._is_low_priority = low_priority
         self._tag = tag
         dtypes = {name: tensor.dtype for name, tensor in target.tensors.items()} if kinds is None else kinds
         self._kinds = dict(sorted(dtypes.items()))
@@ -142,7 +142,8 @@ class Remap:
 
     def send(self) -> None:
         self._sends += [
-            self._group.isend(message, peer, self._tag, patient=self._is_patient) for peer, message in self._packed
+            self._group.isend(message, peer, self._tag, low_priority=self._is_low_priority)
+            for peer, message in self._packed
         ]
         self._packed = []
 

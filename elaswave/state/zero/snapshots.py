@@ -32,13 +32,13 @@ DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
 Placements = Container[tuple[int, int]]  # of copies: the shard, and the member that holds it
 
 
-class ShardCopy:
+class ShardSnapshot:
     """A copy of a shard, which receives whole versions, or updates: what the next version is computed from.
 
     An update is the reduced gradient, float32, in one row; and in a second one the weights to start from, if these
-    aren't those of the version before. A new version is made in memory that no complete one uses, `building`, so the
-    previous one is available until `accept`. Only `advance` overwrites a version, so a copy that follows its owner in
-    that way needs memory for one.
+    aren't those of the version before. A new version is made in memory that no complete one uses, `other_slot`, so the
+    previous one is available until `accept`. Only `apply_update_in_place` overwrites a version, so a copy that follows
+    its owner in that way needs memory for one.
 
     Args:
         rule: the optimizer's update rule; without it, updates can't be applied.
@@ -50,20 +50,20 @@ class ShardCopy:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
         self._complete = ShardSlot(kinds, self.num_elements)  # a slot takes memory only once it is written
-        self.building = ShardSlot(kinds, self.num_elements)
+        self.other_slot = ShardSlot(kinds, self.num_elements)
         self._rule = rule
-        self._in_place: ShardedOptimizer | None = None  # updates `_complete` in place; reset when `building` is used
+        self._in_place: ShardedOptimizer | None = None  # updates `_complete` in place; reset when `other_slot` is used
         self._update_rows = torch.empty(0, 0)
         # The received update: the version and the scalars that it leads to, and its gradient's scale.
         self._update: tuple[int, Scalars, float] | None = None
 
     @property
     def versions(self) -> tuple[int, ...]:
-        both = (self._complete.version, self.building.version)
+        both = (self._complete.version, self.other_slot.version)
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int) -> ShardSlot:
-        for slot in (self._complete, self.building):
+        for slot in (self._complete, self.other_slot):
             if slot.version == version:
                 return slot
         raise KeyError(f"version {version} is not here; {self.versions} are")
@@ -80,15 +80,15 @@ class ShardCopy:
     def state_target(self) -> torch.Tensor:
         """Return the memory to receive a whole version into; `accept` completes that version."""
         self._in_place = None
-        self.building.version = None
-        return self.building.raw
+        self.other_slot.version = None
+        return self.other_slot.raw
 
     def accept(self, version: int, scalars: Scalars) -> None:
         """Make the version that was built or received the complete one; the one before stays in the other slot."""
         self._in_place = None
-        self.building.version = version
-        self.building.scalars = dict(scalars)
-        self._complete, self.building = self.building, self._complete
+        self.other_slot.version = version
+        self.other_slot.scalars = dict(scalars)
+        self._complete, self.other_slot = self.other_slot, self._complete
 
     def drop_after(self, version: int) -> None:
         """Drop a newer version, and an update that leads to one."""
@@ -96,14 +96,14 @@ class ShardCopy:
             self._update = None
         if self._complete.version == version + 1:
             self._in_place = None
-            self._complete, self.building = self.building, self._complete
-        if self.building.version == version + 1:
-            self.building.version = None
+            self._complete, self.other_slot = self.other_slot, self._complete
+        if self.other_slot.version == version + 1:
+            self.other_slot.version = None
 
     def free_before(self, version: int) -> None:
         """Free the memory of the previous version and of the update, if this is the newest one."""
-        if self._complete.version == version and not self.is_behind:
-            self.building = ShardSlot(self.building.kinds, self.num_elements)
+        if self._complete.version == version and not self.has_unapplied_update:
+            self.other_slot = ShardSlot(self.other_slot.kinds, self.num_elements)
             self._update_rows = torch.empty(0, 0)
             self._update = None
 
@@ -132,11 +132,11 @@ class ShardCopy:
         self._update = version, scalars, scale
 
     @property
-    def is_behind(self) -> bool:
+    def has_unapplied_update(self) -> bool:
         """Whether an update has arrived that leads to a version which isn't here."""
         return self._update is not None and self._update[0] not in self.versions
 
-    def advance(self) -> None:
+    def apply_update_in_place(self) -> None:
         """Apply the update of a committed step in place, on the host.
 
         No failure goes back behind that step: every holder had its update before any member committed it.
@@ -145,14 +145,14 @@ class ShardCopy:
         assert self._rule is not None
         version, scalars, scale = self._update
         if self._in_place is None:
-            self.building = ShardSlot(self.building.kinds, self.num_elements)  # frees what a recovery has written
+            self.other_slot = ShardSlot(self.other_slot.kinds, self.num_elements)  # frees what a recovery has written
             self._in_place = ShardedOptimizer(self._rule, self.ranges, (self._complete, self._complete))
         self._in_place.select(version - 1)
         # Row 0 is the gradient; an optional row 1 has the weights to start from.
         self._in_place.step(self._update_rows[0], scale, *self._update_rows[1:]).scalars = dict(scalars)
 
-    def catch_up(self) -> None:
-        """Apply the last update, and keep the version before it; only if `is_behind`."""
+    def apply_update(self) -> None:
+        """Apply the last update, and keep the version before it; only if `has_unapplied_update`."""
         assert self._update is not None
         version, scalars, scale = self._update
         if self._update_rows.is_cpu:
@@ -162,9 +162,9 @@ class ShardCopy:
         self.accept(version, scalars)
 
     def _step_on_host(self, version: int, scale: float) -> None:
-        """Apply the received update to `version` on the host, and write the next version into `building`."""
+        """Apply the received update to `version` on the host, and write the next version into `other_slot`."""
         assert self._rule is not None
-        optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
+        optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.other_slot))
         optimizer.select(version)
         # Row 0 is the gradient; an optional row 1 has the weights to start from.
         optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
@@ -177,7 +177,7 @@ class ShardCopy:
         assert self._rule is not None
         before = self.state(version)
         assert before is self._complete
-        self.building.version = None
+        self.other_slot.version = None
         start = 0
         for (ranges,) in blocks([self.ranges], DEVICE_BLOCK):
             block = slice(start, start + count(ranges))
@@ -189,7 +189,7 @@ class ShardCopy:
             gradient, *weights = self._update_rows[:, block]
             optimizer.step(gradient.clone(), scale, *weights)  # aligned, as the owner's is
             for kind, tensor in optimizer.state(version + 1).tensors.items():
-                self.building.tensors[kind][block].copy_(tensor)
+                self.other_slot.tensors[kind][block].copy_(tensor)
 
 
 class DeviceExchange(Protocol):
@@ -205,7 +205,7 @@ UPDATE_TAG = 0x5A08
 
 
 @dataclass(slots=True, kw_only=True)
-class CopyTransfer:
+class SnapshotTransfer:
     """A version on its way to its holders, and versions of others on their way here.
 
     Attributes:
@@ -231,10 +231,10 @@ class CopyTransfer:
         return STATE_TAG if self.scale is None else UPDATE_TAG
 
 
-class Pool:
+class Snapshots:
     """The copies that this worker keeps in one layout, by index of the shard; a new layout gets a new pool.
 
-    Member i of `group` owns shard i; `make_copy` makes an empty copy of a shard.
+    Member i of `group` owns shard i; `make_snapshot` makes an empty copy of a shard.
 
     Attributes:
         bytes_sent: the bytes sent to holders of copies so far.
@@ -246,7 +246,7 @@ class Pool:
         *,
         layout_epoch: int,
         holders: Sequence[Sequence[int]],
-        make_copy: Callable[[int], ShardCopy],
+        make_snapshot: Callable[[int], ShardSnapshot],
     ) -> None:
         if len(holders) != group.size:
             raise ValueError(f"{len(holders)} shards for {group.size} members")
@@ -255,8 +255,8 @@ class Pool:
         self.holders = tuple(map(tuple, holders))
         self.layout_epoch = layout_epoch
         kept = [shard for shard, members in enumerate(holders) if self._own_shard in members]
-        self.copies: Mapping[int, ShardCopy] = {shard: make_copy(shard) for shard in kept}
-        self._transfer: CopyTransfer | None = None
+        self.copies: Mapping[int, ShardSnapshot] = {shard: make_snapshot(shard) for shard in kept}
+        self._transfer: SnapshotTransfer | None = None
         self.bytes_sent = 0
 
     def resume_at(self, version: int, holders: Sequence[Sequence[int]]) -> None:
@@ -274,7 +274,7 @@ class Pool:
         """
         if shard.version is None:
             raise ValueError("only a complete version can be sent")
-        transfer = CopyTransfer(
+        transfer = SnapshotTransfer(
             version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived, skipped=skipped
         )
         self._start_transfer(transfer)
@@ -282,10 +282,10 @@ class Pool:
     def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
         """Start to send the holders the gradient (`update`) from which they compute `version` of this worker's shard.
 
-        Otherwise this is like `start_state`; see `ShardCopy`. `scale` is the factor on that gradient, and `scalars` are
-        the version's state that isn't per element.
+        Otherwise this is like `start_state`; see `ShardSnapshot`. `scale` is the factor on that gradient, and `scalars`
+        are the version's state that isn't per element.
         """
-        self._start_transfer(CopyTransfer(version=version, scalars=scalars, scale=scale, payload=update))
+        self._start_transfer(SnapshotTransfer(version=version, scalars=scalars, scale=scale, payload=update))
 
     def start_update_on_device(
         self, version: int, scalars: Scalars, update: torch.Tensor, scale: float, exchange: DeviceExchange
@@ -294,7 +294,7 @@ class Pool:
 
         Otherwise this is like `start_update`.
         """
-        transfer = CopyTransfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
+        transfer = SnapshotTransfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
         self._begin(transfer, update.nbytes)
         transfer.receives = {shard: PendingMessage(self._group.members[shard]) for shard in self.copies}
         sends = [(member, update) for member in self.holders[self._own_shard]]
@@ -309,27 +309,27 @@ class Pool:
         payload = transfer.payload
         transfer.payload = None
         # A whole state lets other messages pass; an update is urgent, as the commit waits for it.
-        patient = transfer.scale is None
+        low_priority = transfer.scale is None
         if not payload.numel():
             return
         for member in self._receivers(transfer):
-            transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
+            transfer.sends.append(self._group.isend(payload, member, transfer.tag, low_priority=low_priority))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._group.communicator.read(tensors)
 
-    def _begin(self, transfer: CopyTransfer, num_bytes: int) -> None:
+    def _begin(self, transfer: SnapshotTransfer, num_bytes: int) -> None:
         """Make this the transfer under way, and count its bytes; raise ValueError if the last one isn't finished."""
         if self._transfer is not None:
             raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
         self._transfer = transfer
         self.bytes_sent += num_bytes * len(self._receivers(transfer))
 
-    def _receivers(self, transfer: CopyTransfer) -> list[int]:
+    def _receivers(self, transfer: SnapshotTransfer) -> list[int]:
         own_shard = self._own_shard
         return [member for member in self.holders[own_shard] if (own_shard, member) not in transfer.skipped]
 
-    def _start_transfer(self, transfer: CopyTransfer) -> None:
+    def _start_transfer(self, transfer: SnapshotTransfer) -> None:
         """Post the receives for the copies that this worker keeps, and send its own payload if the host has it."""
         assert transfer.payload is not None
         self._begin(transfer, transfer.payload.nbytes)

@@ -82,7 +82,7 @@ def test_another_size_than_asked_for_is_refused(link: Link, size: int) -> None:
 
 def test_what_nobody_asks_for_is_bounded(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "NOTES_MAX", 10)
-    monkeypatch.setattr(inbox_module, "STASH_BYTES_MAX", 10)
+    monkeypatch.setattr(inbox_module, "EARLY_BYTES_MAX", 10)
     inbox = entered(1)
     for tag in range(10):
         inbox.on_frame(link, frame(FrameKind.NOTE, 1, tag=tag), b"")

@@ -26,15 +26,15 @@ class Wire:
         return [frame.tag for frame in self.frames]
 
 
-def start(outbox: Outbox, tag: int, num_bytes: int, *, patient: bool = False) -> Send:
-    return outbox.start((PEER, 0, 1, tag), np.zeros(num_bytes, np.uint8), patient=patient)
+def start(outbox: Outbox, tag: int, num_bytes: int, *, low_priority: bool = False) -> Send:
+    return outbox.start((PEER, 0, 1, tag), np.zeros(num_bytes, np.uint8), low_priority=low_priority)
 
 
 def test_an_activation_is_behind_one_frame_of_state_at_most_in_a_socket():
     wire = Wire()
     outbox = Outbox({PEER: wire})
-    state = start(outbox, STATE, 3 * FRAME_BYTES_MAX, patient=True)
-    later = start(outbox, STATE, 10, patient=True)
+    state = start(outbox, STATE, 3 * FRAME_BYTES_MAX, low_priority=True)
+    later = start(outbox, STATE, 10, low_priority=True)
     activation = start(outbox, ACTIVATION, 2 * FRAME_BYTES_MAX)
     assert wire.tags() == [STATE, ACTIVATION, ACTIVATION]
     while outbox:
@@ -52,7 +52,7 @@ def test_state_is_whole_for_a_peer_that_reads_it_here_once_the_sender_says_so():
     wire.peer_reads_memory = True
     outbox = Outbox({PEER: wire})
     pieces = OFFERS_MAX + 2
-    state = start(outbox, STATE, pieces * OFFER_BYTES, patient=True)
+    state = start(outbox, STATE, pieces * OFFER_BYTES, low_priority=True)
     for taken in range(pieces):
         assert len(wire.frames) == min(taken + OFFERS_MAX, pieces)
         assert not state.done

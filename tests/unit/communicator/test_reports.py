@@ -67,9 +67,14 @@ def test_survivors_form_one_tree_and_keep_their_links(size, data):
     trees = {own_id: tree.branches_of(own_id, ids, gone) for own_id in ids if own_id not in gone}
     assert [branches.parent for branches in trees.values()].count(None) == 1
     for own_id, branches in trees.items():
-        assert sorted([own_id, *(other for side in branches.behind.values() for other in side)]) == sorted(trees)
+        assert sorted([own_id, *(other for side in branches.reached_through.values() for other in side)]) == sorted(
+            trees
+        )
         assert all(trees[child].parent == own_id for child in branches.children)
-        assert all(trees[other].behind[own_id] == trees.keys() - side for other, side in branches.behind.items())
+        assert all(
+            trees[other].reached_through[own_id] == trees.keys() - side
+            for other, side in branches.reached_through.items()
+        )
         before = {ids[rank] for rank in tree.position_of(int(own_id), size).neighbours}
         assert before - gone <= {*branches.neighbours}
         assert len(branches.neighbours) <= len(before) + len(gone) * tree.CHILDREN_MAX

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
+from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, replicated, sharded, workers_needed
 from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.grid import Grid, fit_grid
@@ -17,18 +17,20 @@ SMALL = JobSize(model_parameters=1e9, deterministic_flops=494e12, python_calls=1
 
 def test_a_step_of_1b_parameters_on_8_devices():
     assert ddp(SMALL).step_s == pytest.approx(0.263, rel=0.01)
-    assert whole(SMALL, nccl=True).step_s == pytest.approx(0.276, rel=0.01)
-    assert whole(replace(SMALL, is_exact=False), nccl=True).step_s == pytest.approx(0.269, rel=0.01)
-    assert whole(SMALL, nccl=False).step_s == pytest.approx(3.1, rel=0.03)
+    assert replicated(SMALL, nccl=True).step_s == pytest.approx(0.276, rel=0.01)
+    assert replicated(replace(SMALL, is_exact=False), nccl=True).step_s == pytest.approx(0.269, rel=0.01)
+    assert replicated(SMALL, nccl=False).step_s == pytest.approx(3.1, rel=0.03)
 
 
 def test_memory_of_a_whole_model():
     assert ddp(SMALL).device_bytes == 20e9
-    assert whole(SMALL, nccl=True).device_bytes == 25e9  # weights 4, AdamW 8, gradients 4, sums 8 and an eighth of them
-    assert whole(replace(SMALL, is_exact=False), nccl=True).device_bytes == 20.5e9
+    assert (
+        replicated(SMALL, nccl=True).device_bytes == 25e9
+    )  # weights 4, AdamW 8, gradients 4, sums 8 and an eighth of them
+    assert replicated(replace(SMALL, is_exact=False), nccl=True).device_bytes == 20.5e9
     larger = replace(SMALL, model_parameters=7e9)
     assert fits(larger, ddp(larger))
-    assert not fits(larger, whole(larger, nccl=True))
+    assert not fits(larger, replicated(larger, nccl=True))
 
 
 def test_a_node_shares_its_snapshots_and_other_nodes_get_copies():
@@ -52,7 +54,7 @@ def test_a_bitwise_job_pays_for_deterministic_attention_by_the_length_of_its_seq
     job = JobSize(model_parameters=7e9)
     operations = 7 * 4096 * 4096 * 32 * job.tokens
     equal = replace(job, deterministic_flops=job.attention_flops)
-    for way in (whole, sharded):
+    for way in (replicated, sharded):
         cost = way(job, nccl=True)
         assert cost.determinism_s == pytest.approx(operations * (1 / 191e12 - 1 / 494e12), rel=0.03)
         assert cost.step_s - way(equal, nccl=True).step_s == pytest.approx(cost.determinism_s)
@@ -64,7 +66,7 @@ def test_a_slow_host_makes_our_step_longer_but_not_the_plain_one():
     job = JobSize(model_parameters=7e9)
     slow = replace(job, python_calls=1e6)
     assert fsdp(slow) == fsdp(job)
-    assert all(way(slow, nccl=True).step_s > way(job, nccl=True).step_s for way in (whole, sharded))
+    assert all(way(slow, nccl=True).step_s > way(job, nccl=True).step_s for way in (replicated, sharded))
 
 
 def test_a_failure_counts_the_join_pinning_and_the_start_of_nccl():
@@ -97,7 +99,7 @@ def test_enough_workers_are_enough_after_a_loss():
 
 def test_a_single_worker_receives_nothing():
     alone = replace(SMALL, workers=1)
-    costs: list[Cost] = [ddp(alone), whole(alone, nccl=False), fsdp(alone), sharded(alone, nccl=True)]
+    costs: list[Cost] = [ddp(alone), replicated(alone, nccl=False), fsdp(alone), sharded(alone, nccl=True)]
     assert [(cost.received_bytes, cost.loss_s) for cost in costs] == [(0, None)] * 4
 
 

@@ -33,7 +33,7 @@ def mean_loss(output, labels):
 
 def test_a_pipeline_module_runs_unchanged():
     layers = Layers(Pipeline(specs(), mean_loss), seed=1)
-    names = [parameter.name for parameter in layers.table.parameters]
+    names = [parameter.name for parameter in layers.parameter_table.parameters]
     assert sorted(names) == ["1.bias", "1.weight", "tied_modules.embedding.weight"]
     assert isinstance(layers.build(2), KeyedDropout)
     whole = WholeModel(layers)

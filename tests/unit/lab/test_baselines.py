@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.config import Schedule
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.engines.pipeline.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
@@ -55,15 +55,17 @@ def test_a_baseline_makes_a_plan_or_says_why_not(name, job, data):
     plan = made(BASELINES[name], job)
     if plan is None:
         return
-    computed = [(t.micro_batch, i) for t in plan.tasks for leg in t.legs for i in range(leg.start, leg.stop)]
+    computed = [
+        (t.micro_batch, i) for t in plan.tasks for segment in t.segments for i in range(segment.start, segment.stop)
+    ]
     assert computed == [(i, k) for i in range(config.micro_batches) for k in range(profile.num_layers)]
     used = [set() for _ in plan.layers]
     team_of = plan.team_of()
     for task in plan.tasks:
-        assert len({team_of[leg.member] for leg in task.legs}) == 1
-        assert all(first.member != second.member for first, second in pairwise(task.legs))
-        for leg in task.legs:
-            used[leg.member].update(range(leg.start, leg.stop))
+        assert len({team_of[segment.member] for segment in task.segments}) == 1
+        assert all(first.member != second.member for first, second in pairwise(task.segments))
+        for segment in task.segments:
+            used[segment.member].update(range(segment.start, segment.stop))
     assert [set(layers) for layers in plan.layers] == used
     busy = sorted(member for member, layers in enumerate(used) if layers)
     assert sorted(member for members in plan.stages for member in members) == busy
@@ -74,8 +76,10 @@ def test_a_baseline_makes_a_plan_or_says_why_not(name, job, data):
             assert bucket.members == tuple(i for i, layers in enumerate(plan.layers) if users & set(layers))
     assert sorted(unit for bucket in plan.buckets for unit in bucket.units) == list(range(len(profile.users)))
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), st.just([0])))
-    for task in retask(plan, missing, profile.costs):
-        assert all(set(range(leg.start, leg.stop)) <= set(plan.layers[leg.member]) for leg in task.legs)
+    for task in remaining_tasks(plan, missing, profile.costs):
+        assert all(
+            set(range(segment.start, segment.stop)) <= set(plan.layers[segment.member]) for segment in task.segments
+        )
 
 
 @settings(max_examples=60, deadline=None)
@@ -121,7 +125,7 @@ def test_recycle_lets_peers_share_what_a_lost_worker_had():
     plan = policies.recycle_plan(config_of(9, stages=2), None, view_of([0, 1, 2, 4, 5]), model_of([1.0] * 4))
     assert plan.layers == ((0, 1), (2, 3), (0, 1), (0, 1), (2, 3))
     assert [len(ids) for ids in plan.micro_batches] == [3, 5, 3, 3, 4]
-    assert all(task.legs[0].member == [0, 2, 3][task.micro_batch % 3] for task in plan.tasks)
+    assert all(task.segments[0].member == [0, 2, 3][task.micro_batch % 3] for task in plan.tasks)
 
 
 def test_recycle_spreads_failures_over_stages():
@@ -134,7 +138,7 @@ def test_oobleck_makes_a_shorter_pipeline_where_it_fits():
     plan = policies.oobleck_plan(config_of(22, stages=6), None, view, model_of([1.0] * 36))
     assert sorted(map(len, plan.teams)) == [5, 6]
     assert plan.layers[10] == tuple(range(29, 36)) or plan.layers[10][-1] == 35
-    counts = Counter(len(task.legs) for task in plan.tasks)
+    counts = Counter(len(task.segments) for task in plan.tasks)
     assert counts[6] > counts[5]
 
 

@@ -9,7 +9,7 @@ from support.pages import texts_of
 
 from elaswave.cli.main import main
 from elaswave.cli.report import facts
-from elaswave.engines.pipeline.plan_changes import REPEAT_STEPS, PlanNews
+from elaswave.engines.pipeline.plan_changes import REPEAT_STEPS, PlanAnnouncer
 from elaswave.faults import checker
 from elaswave.reports.console import PlainProgress
 from elaswave.reports.history import build_history
@@ -260,7 +260,7 @@ def test_a_crashed_job_fails_its_check(tmp_path, capsys, monkeypatch):
 
 def test_one_survivor_tells_a_new_plan_also_if_the_lowest_rank_is_new():
     events = []
-    news = {rank: PlanNews() for rank in range(4)}
+    news = {rank: PlanAnnouncer() for rank in range(4)}
 
     def commit(steps, epoch, shares):
         ranks = [share.rank for share in shares]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from elaswave.config import Dvfs, DvfsBackend
-from elaswave.engines.pipeline.dvfs.restorer import Order, Restorer, carry_out
+from elaswave.engines.pipeline.dvfs.restorer import RestoreAction, Restorer, restore_clocks
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile, profile_of
 from elaswave.errors import ConfigError
 
@@ -57,7 +57,7 @@ class _HardwareBackend:
         """Start the process that restores clocks after a crash; `ranges` has each device's allowed clocks in MHz."""
         self._ranges = ranges
         self._owner_pid = os.getpid()
-        self._orders: list[Order] = []
+        self._restore_actions: list[RestoreAction] = []
         self._restorer: Restorer | None = None
         try:
             self._ensure_restorer()
@@ -86,8 +86,8 @@ class _HardwareBackend:
         if os.getpid() != self._owner_pid:
             raise OSError("only the process that opened the back end can set clocks, not a fork of it")
         if self._restorer is None:
-            self._orders = self._restoring_orders()
-            self._restorer = Restorer(self._orders)
+            self._restore_actions = self._make_restore_actions()
+            self._restorer = Restorer(self._restore_actions)
             atexit.register(self._at_exit)
 
     def _at_exit(self) -> None:
@@ -95,12 +95,12 @@ class _HardwareBackend:
         if os.getpid() == self._owner_pid:
             self.reset()
 
-    def _restoring_orders(self) -> list[Order]:
+    def _make_restore_actions(self) -> list[RestoreAction]:
         """Return what the restorer process must do to give the devices their original clocks back."""
         raise NotImplementedError
 
     def _restore(self) -> None:
-        carry_out(self._orders)
+        restore_clocks(self._restore_actions)
 
 
 SYSFS = Path("/sys/devices/system/cpu")
@@ -138,7 +138,7 @@ class Cpufreq(_HardwareBackend):
         """Return the core's frequency limit; the governor chooses the clock below it."""
         return (self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ) // KHZ
 
-    def _restoring_orders(self) -> list[Order]:
+    def _make_restore_actions(self) -> list[RestoreAction]:
         """Return orders for the restorer process that write each core's present frequency limit back."""
         limits = [self._file(device, "scaling_max_freq") for device in self._ranges]
         return [{"path": str(limit), "text": limit.read_text().strip()} for limit in limits]
@@ -229,7 +229,7 @@ class Nvml(_HardwareBackend):
         self._nvml.nvmlDeviceSetGpuLockedClocks(self._handles[device], mhz, mhz)
         self._locked_mhz[device] = mhz
 
-    def _restoring_orders(self) -> list[Order]:
+    def _make_restore_actions(self) -> list[RestoreAction]:
         """Return the order by which the restorer process unlocks these GPUs' clocks after a crash."""
         return [{"nvml": list(self._handles)}]
 

@@ -88,7 +88,8 @@ class Governor:
     """Sets the clock of one worker's device.
 
     Attributes:
-        offer: this device's nominal clock, followed by all it can be set to; empty if clocks are left alone. Members
+        supported_mhz: this device's nominal clock, followed by all it can be set to; empty if clocks are left alone.
+        Members
             exchange these lists in a recovery, so that all choose from the same clocks.
     """
 
@@ -104,8 +105,8 @@ class Governor:
         self._index_in_chosen = 0  # `chosen` belongs to the old plan until the first commit of a new one
         self._epoch = 0
         self._num_requests = 0  # for the present plan
-        self.offer: list[int] = []
-        self._offers: tuple[AvailableClocks, ...] = ()  # the `offer` of every member
+        self.supported_mhz: list[int] = []
+        self._supported_by_member: tuple[AvailableClocks, ...] = ()  # the `supported_mhz` of every member
         self._cores: Sequence[int] = ()  # the CPU affinity to restore at the end
         self._thread = ThreadPoolExecutor(1, "clocks")
         # gives all members' chosen clocks, and the MHz applied here
@@ -118,16 +119,18 @@ class Governor:
         self._backend = open_backend(self._config.dvfs, [self._device])
         if (backend := self._backend) is not None:
             self._mhz = backend.get(self._device)
-            self.offer = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
+            self.supported_mhz = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
         if isinstance(backend, Simulated):
             self._throttle = Throttle(backend.profile, backend.range_mhz(self._device)[-1], self._recorder.clock)
         if self._config.dvfs.backend is DvfsBackend.CPUFREQ:
             self._cores = location.cores
             os.sched_setaffinity(0, {self._device})
 
-    def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
-        """Store the `offer` of every member, from which clocks are chosen for the next plan."""
-        self._offers = tuple(AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in offers if row)
+    def set_supported_clocks(self, by_member: Sequence[Sequence[int]]) -> None:
+        """Store the `supported_mhz` of every member, from which clocks are chosen for the next plan."""
+        self._supported_by_member = tuple(
+            AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in by_member if row
+        )
 
     def choose_for_plan(
         self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None
@@ -136,15 +139,15 @@ class Governor:
 
         `costs` are the layers' relative times, and `slowdowns` tell how much slower each member is than its peers.
         """
-        if self._backend is None or len(self._offers) < len(plan.worker_ids):
+        if self._backend is None or len(self._supported_by_member) < len(plan.worker_ids):
             return
         config = self._config
-        offer = common_clocks(self._offers)
+        available = common_clocks(self._supported_by_member)
         self._member_index = member
         self._epoch = plan.epoch
         self._num_requests = 0
         self.is_settled = False
-        self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, offer, None, slowdowns))
+        self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, available, None, slowdowns))
 
     def applied_mhz(self) -> int:
         """Return the clock that this worker's device has applied, or `NOT_YET` while the request is still running."""

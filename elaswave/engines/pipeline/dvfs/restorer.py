@@ -20,18 +20,20 @@ from typing import Any
 START_TIMEOUT_S = 10.0
 POLL_S = 0.02
 
-Order = dict[str, Any]  # `{"path": ..., "text": ...}` writes a file; `{"nvml": [indices of GPUs]}` resets locked clocks
+RestoreAction = dict[
+    str, Any
+]  # `{"path": ..., "text": ...}` writes a file; `{"nvml": [indices of GPUs]}` resets locked clocks
 
 
 class Restorer:
     """Carries out orders if this process dies before `close`; start it before changing any clock."""
 
-    def __init__(self, orders: Sequence[Order]) -> None:
+    def __init__(self, actions: Sequence[RestoreAction]) -> None:
         """Start the process that watches this one, and wait until it is ready; raise OSError if it doesn't start."""
         from elaswave.base import process_watch, processes  # not at the top: the small process can't import them
 
         with process_watch.ProcessWatch(os.getpid(), processes.started_ticks(os.getpid())) as watch:
-            arguments = [str(watch.pid), str(watch.fileno()), json.dumps(list(orders))]
+            arguments = [str(watch.pid), str(watch.fileno()), json.dumps(list(actions))]
             self._process = subprocess.Popen(
                 [sys.executable, "-I", "-S", str(Path(__file__)), *arguments],
                 stdin=subprocess.DEVNULL,
@@ -51,14 +53,14 @@ class Restorer:
         self._process.communicate()
 
 
-def carry_out(orders: Sequence[Order]) -> None:
+def restore_clocks(actions: Sequence[RestoreAction]) -> None:
     """Restore clocks as the orders say, by writing a file or unlocking GPUs; an order that fails is skipped."""
-    for order in orders:
+    for action in actions:
         with suppress(OSError, ValueError, KeyError):
-            if "path" in order:
-                Path(order["path"]).write_text(order["text"])
+            if "path" in action:
+                Path(action["path"]).write_text(action["text"])
             else:
-                _reset_gpus(order["nvml"])
+                _reset_gpus(action["nvml"])
 
 
 def _reset_gpus(indices: Sequence[int]) -> None:
@@ -76,11 +78,11 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
     os.write(1, b"r")  # tells the parent that this process is ready
-    parent, watch, orders = sys.argv[1:]
+    parent, watch, actions = sys.argv[1:]
     select.select([int(watch)], [], [])
     while os.getppid() == int(parent):  # without pidfds, the watch is readable before the end
         time.sleep(POLL_S)
-    carry_out(json.loads(orders))
+    restore_clocks(json.loads(actions))
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ class Throttle:
         self._highest_mhz = highest_mhz
         self._clock = clock
         self._sleep = sleep
-        self._owed_s = 0.0  # sleep still due; negative after oversleeping, so that errors don't add up
+        self._sleep_due_s = 0.0  # sleep still due; negative after oversleeping, so that errors don't add up
 
     @contextmanager
     def at(self, mhz: int, device: torch.device) -> Iterator[None]:
@@ -36,7 +36,7 @@ class Throttle:
             record_event(device).synchronize()
         ended_s = self._clock.monotonic()
         stretch = self._profile.slowdown(mhz) / self._profile.slowdown(self._highest_mhz)
-        self._owed_s += (stretch - 1) * (ended_s - began_s)
-        if self._owed_s > 0:
-            self._sleep(self._owed_s)
-            self._owed_s -= self._clock.monotonic() - ended_s
+        self._sleep_due_s += (stretch - 1) * (ended_s - began_s)
+        if self._sleep_due_s > 0:
+            self._sleep(self._sleep_due_s)
+            self._sleep_due_s -= self._clock.monotonic() - ended_s

@@ -161,9 +161,9 @@ class DeviceMessages:
         shapes, message.takes_gradient = decode_header(message.header)
         message.tensors = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
         tensors = [*map(flat, message.tensors)]
-        announced = torch.empty(1, dtype=torch.int64, device=device)
-        self._launch([], _as_bytes(message.peer, [*tensors, announced]))
-        message.digests = begin_to_fetch(torch.cat([announced, self._digest(tensors, message.header)]))
+        sent_digest = torch.empty(1, dtype=torch.int64, device=device)
+        self._launch([], _as_bytes(message.peer, [*tensors, sent_digest]))
+        message.digests = begin_to_fetch(torch.cat([sent_digest, self._digest(tensors, message.header)]))
 
     def _launch(self, sends: Messages, receives: Messages) -> None:
         """Start sends and receives; if the backend fails, interrupt the attempt on all members."""
@@ -188,8 +188,8 @@ class DeviceMessages:
     def _accept(self, message: Message) -> None:
         """Mark a received message as arrived; interrupt the attempt if its digest is wrong."""
         assert message.digests is not None
-        announced, found = message.digests.tolist()
-        if announced != found:
+        sent_digest, computed = message.digests.tolist()
+        if sent_digest != computed:
             self._interrupt(RuntimeError("tensors from another stage have arrived with a wrong digest"))
         self._arrived[message.tag] = message
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import nn
 
-from elaswave.engines.pipeline.execution.parameter_table import Table
+from elaswave.engines.pipeline.execution.parameter_table import ParameterTable
 from elaswave.state.max_norm import NormLimit, changed_rows, limit_of
 
 NoteRows = Callable[[nn.Parameter, torch.Tensor], None]
@@ -15,7 +15,7 @@ NoteRows = Callable[[nn.Parameter, torch.Tensor], None]
 OPEN_CALLS = "_elaswave_limited"  # attribute of a listed module while it is being called
 
 
-def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: Table) -> dict[int, NormLimit]:
+def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: ParameterTable) -> dict[int, NormLimit]:
     """Return the `max_norm` of the embeddings that have one, by index of the parameter.
 
     Raises ValueError if layers that share such a parameter disagree.
@@ -103,15 +103,15 @@ def protect_layer(layer: nn.Module, note: NoteRows | None = None) -> None:
 # Modules of the script are only changed by hooks, which are functions, so that they can still be copied and pickled.
 
 
-def protect_listed_module(module: nn.Module) -> None:
+def protect_script_module(module: nn.Module) -> None:
     """Keep calls of a script's module from changing its embeddings, while the job trains them."""
     if _limited_weights(module):
         module.register_forward_pre_hook(_before_call)
         module.register_forward_hook(_after_call, always_call=True)
 
 
-def release_listed_module(module: nn.Module) -> None:
-    """Remove the hooks that `protect_listed_module` has put on a script's module."""
+def release_script_module(module: nn.Module) -> None:
+    """Remove the hooks that `protect_script_module` has put on a script's module."""
     vars(module).pop(OPEN_CALLS, None)
     for hooks in (module._forward_pre_hooks, module._forward_hooks):
         for key in [key for key, hook in hooks.items() if hook in (_before_call, _after_call)]:

@@ -38,17 +38,17 @@ from elaswave.run.events import StepPart
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """A worker's pass through one of its legs, with the messages that belong to it."""
+    """A worker's pass through one of its segments, with the messages that belong to it."""
 
     kind: OpKind
     micro_batch: int
-    leg: int
+    segment: int
     start: int
     stop: int
     missing: Ranges  # layers of the model whose gradient is needed
-    previous_member: int | None  # the members that compute the legs before and after this one
+    previous_member: int | None  # the members that compute the segments before and after this one
     next_member: int | None
-    weights_follow: bool  # the next operation computes the gradients of this leg's weights
+    weights_follow: bool  # the next operation computes the gradients of this segment's weights
 
     @property
     def sends_gradient(self) -> bool:
@@ -56,7 +56,7 @@ class Operation:
         return self.previous_member is not None and self.missing[0][0] < self.start
 
     def tag(self, edge: int, *, back: bool) -> int:
-        """Return the tag of this micro-batch's message between legs `edge` and `edge` + 1; `back`: of its gradient."""
+        """Return the tag of the activations that follow segment `edge`, or with `back` of their gradient."""
         return message_tag(self.micro_batch, edge, back=back)
 
 
@@ -66,8 +66,8 @@ def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, .
     result = list[Operation]()
     for op, next_op in zip_longest(order, order[1:]):
         task = by_id[op.micro_batch]
-        members = [None, *(leg.member for leg in task.legs), None]  # padded, so leg n is at n + 1
-        others = {"previous_member": members[op.leg], "next_member": members[op.leg + 2]}
+        members = [None, *(segment.member for segment in task.segments), None]  # padded, so segment n is at n + 1
+        others = {"previous_member": members[op.segment], "next_member": members[op.segment + 2]}
         # "I" is a backward pass for the inputs' gradients, and "W" one for the weights'.
         weights_follow = op.kind == "I" and next_op == replace(op, kind="W")
         result.append(Operation(**asdict(op), **others, missing=task.missing, weights_follow=weights_follow))
@@ -104,12 +104,14 @@ def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> 
     """Return the forward and backward passes that some tasks need, by layer; with `members`, only theirs."""
     passes = Passes()
     for task in tasks:
-        for leg in task.legs:
-            if members is None or leg.member in members:
-                lowest = max(leg.start, task.missing[0][0])  # gradients of inputs are needed down to here
-                missing = within(task.missing, leg.start, leg.stop)
+        for segment in task.segments:
+            if members is None or segment.member in members:
+                lowest = max(segment.start, task.missing[0][0])  # gradients of inputs are needed down to here
+                missing = within(task.missing, segment.start, segment.stop)
                 # The kinds are forward, backward for the inputs, and backward for the weights.
-                for kind, layers in enumerate((range(leg.start, leg.stop), range(lowest, leg.stop), missing)):
+                for kind, layers in enumerate(
+                    (range(segment.start, segment.stop), range(lowest, segment.stop), missing)
+                ):
                     passes.update((kind, task.micro_batch, layer) for layer in layers)
     return passes
 
@@ -122,7 +124,7 @@ def repeated_costs(tasks: Sequence[Task], computed_passes: Passes, costs: Sequen
     return by_micro_batch
 
 
-LegKey = tuple[int, int]  # micro-batch, and the first layer of a leg
+SegmentKey = tuple[int, int]  # micro-batch, and the first layer of a segment
 
 
 MarkPart = Callable[..., AbstractContextManager[None]]
@@ -163,8 +165,8 @@ class Executor:
         # Sends that wait for a copy from the device, each after the event that ends its copy.
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []
-        self._gradient_shapes: dict[LegKey, Shapes] = {}  # shapes of the gradients that the next stage will send
-        self._expected_gradients: dict[LegKey, tuple[PendingMessage, Received]] = {}
+        self._gradient_shapes: dict[SegmentKey, Shapes] = {}  # shapes of the gradients that the next stage will send
+        self._expected_gradients: dict[SegmentKey, tuple[PendingMessage, Received]] = {}
         self._losses: dict[int, tuple[float | torch.Tensor, TargetCount]] = {}
         self._losses_arrived: torch.Event | None = None  # all losses have reached the host
         stage.loss.has_single_samples = stage.sums_squares(step)
@@ -211,13 +213,13 @@ class Executor:
     # -- computing ---------------------------------------------------------------------------------------------
 
     def _forward(self, op: Operation) -> None:
-        """Receive a micro-batch's activations, compute this leg's layers, and send the output on or keep the loss."""
+        """Receive a micro-batch's activations, run this worker's layers, and send the output on or keep the loss."""
         stage = self._stage
         received: Received = ()
         takes_gradient: tuple[bool, ...] = ()
         if op.previous_member is not None:
             received, takes_gradient = self._receive_activation(op, op.previous_member)
-        began = stage.meter.now()
+        began = stage.timer.now()
         with self._mark_part(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
             outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, takes_gradient, op.missing)
         self._note_time(FORWARD, op, began)
@@ -236,9 +238,9 @@ class Executor:
             self._send_activation(op, op.next_member, outputs)
 
     def _backward_input(self, op: Operation) -> None:
-        """Compute the gradients of a leg's inputs, and send them back; those of its weights are queued for later."""
+        """Compute the input gradients of this worker's layers, and send them back; queue the weight gradients."""
         gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
-        began = self._stage.meter.now()
+        began = self._stage.timer.now()
         with self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
             at_once = op.weights_follow and not op.sends_gradient  # nobody waits, so nothing is postponed
             input_gradients = self._stage.backward_input(
@@ -264,7 +266,7 @@ class Executor:
     def _compute_postponed(self) -> None:
         """Compute the weight gradients of the oldest postponed operation, and record its loss if it ends the model."""
         op = self._postponed.popleft()
-        began = self._stage.meter.now()
+        began = self._stage.timer.now()
         with (
             self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1),
             self._naming_samples(op),
@@ -294,7 +296,7 @@ class Executor:
 
     def _note_time(self, kind: int, op: Operation, began: float) -> None:
         """Record how long an operation took since `began`; `kind` is FORWARD, INPUT or WEIGHTS."""
-        self._stage.meter.note_pass(kind, op.start, op.stop, began, self._work(op.micro_batch))
+        self._stage.timer.note_pass(kind, op.start, op.stop, began, self._work(op.micro_batch))
 
     def _work(self, micro_batch: int) -> float:
         """Return a micro-batch's amount of work, such as its number of samples, to normalise its times; cached."""
@@ -308,7 +310,7 @@ class Executor:
 
     def _between_operations(self) -> None:
         """Make progress on messages, and detect failed members."""
-        self._send_arrived(wait=False)
+        self._send_copied_to_host(wait=False)
         self._sends = [handle for handle in self._sends if not handle.done]
         if self._is_interrupted:
             return
@@ -319,8 +321,8 @@ class Executor:
     # -- messages ----------------------------------------------------------------------------------------------
 
     def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
-        """Wait for a leg's inputs from the previous stage; return them, and which of them take a gradient."""
-        tag = op.tag(op.leg - 1, back=False)
+        """Wait for a segment's inputs from the previous stage; return them, and which of them take a gradient."""
+        tag = op.tag(op.segment - 1, back=False)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
@@ -328,24 +330,26 @@ class Executor:
         payload, views, takes_gradient = allocate_for_header(header, pinned=self._stage.host_copies is not None)
         self._wait(self._group.irecv(payload, peer, tag + 1))  # a payload has the tag after its header's
         if was_idle:
-            self._stage.meter.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
+            self._stage.timer.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
         return views, takes_gradient
 
     def _receive_gradient(self, op: Operation, peer: int) -> Received:
         """Wait for the gradients of this operation's outputs from the next stage, and return them."""
-        tag = op.tag(op.leg, back=True)
+        tag = op.tag(op.segment, back=True)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)[0]
-        handle, views = self._expected_gradients.pop((op.micro_batch, op.start), None) or self._expect(op, peer)
+        handle, views = self._expected_gradients.pop((op.micro_batch, op.start), None) or self._post_gradient_receive(
+            op, peer
+        )
         self._wait(handle)
         return views
 
-    def _expect(self, op: Operation, peer: int) -> tuple[PendingMessage, Received]:
-        """Begin to receive the gradients of a leg's outputs."""
+    def _post_gradient_receive(self, op: Operation, peer: int) -> tuple[PendingMessage, Received]:
+        """Begin to receive the gradients of a segment's outputs."""
         payload, views = allocate_payload(
             self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
         )
-        return self._group.irecv(payload, peer, op.tag(op.leg, back=True)), views
+        return self._group.irecv(payload, peer, op.tag(op.segment, back=True)), views
 
     def _receive_on_device(self, messages: DeviceMessages, tag: int) -> tuple[Received, tuple[bool, ...]]:
         """Wait for tensors from another device, computing postponed weight gradients until they have arrived."""
@@ -355,8 +359,8 @@ class Executor:
         return messages.receive(tag)
 
     def _send_activation(self, op: Operation, peer: int, outputs: Tensors) -> None:
-        """Start to send a leg's outputs to the next stage, and note the shapes of the gradients that will return."""
-        tag = op.tag(op.leg, back=False)
+        """Start to send activations to the next stage, and note the shapes of the gradients that will return."""
+        tag = op.tag(op.segment, back=False)
         if self._device_messages is not None:
             self._device_messages.send(outputs, peer, tag)
             return
@@ -366,18 +370,18 @@ class Executor:
         tied = self._stage.tied_gradient_shapes(*key)
         self._gradient_shapes[key] = [*shapes_of(with_gradient), *tied]
         if tied:  # post the receive now: these gradients may be too large for the transport to buffer
-            self._expected_gradients[key] = self._expect(op, peer)
+            self._expected_gradients[key] = self._post_gradient_receive(op, peer)
 
     def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
         """Start to send the gradients of this operation's inputs to the previous stage."""
         send = self._send_tensors if self._device_messages is None else self._device_messages.send
-        send(gradients, peer, op.tag(op.leg - 1, back=True))
+        send(gradients, peer, op.tag(op.segment - 1, back=True))
 
     def _finish_sending(self) -> None:
         if self._device_messages is not None:
             self._device_messages.finish()
             return
-        self._send_arrived(wait=True)
+        self._send_copied_to_host(wait=True)
         self._group.wait(self._sends)
 
     def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
@@ -392,11 +396,11 @@ class Executor:
     def _send_with_header(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
         """Start to send a payload, after its header if it has one; the header gets the time, and the tag before."""
         if header is not None:
-            header[SENT_AT] = self._stage.meter.wall_ns()
+            header[SENT_AT] = self._stage.timer.wall_ns()
             self._send(header, peer, tag - 1)
         self._send(payload, peer, tag)
 
-    def _send_arrived(self, *, wait: bool) -> None:
+    def _send_copied_to_host(self, *, wait: bool) -> None:
         """Send the tensors whose copy from the device to the host is complete; with `wait`, wait for all copies."""
         while self._awaiting_host and (wait or self._awaiting_host[0][0].query()):
             arrived, send = self._awaiting_host.popleft()
@@ -415,6 +419,6 @@ class Executor:
         was_idle = not (handle.done or self._postponed)
         while self._postponed and not handle.done:
             self._compute_postponed()
-        self._send_arrived(wait=True)
+        self._send_copied_to_host(wait=True)
         self._group.wait(handle)
         return was_idle

@@ -74,8 +74,8 @@ class StageGradients:
         if key in buckets.keys:
             return True
         computed = set().union(*self.summed_layers.values())
-        users = self.buckets.table.users
-        touched = [unit for unit in key if not computed.isdisjoint(users[unit])]
+        layers_by_unit = self.buckets.parameter_table.layers_by_unit
+        touched = [unit for unit in key if not computed.isdisjoint(layers_by_unit[unit])]
         for unit in touched:
             span = self.buckets.of_unit(unit)
             part = accumulator.buffer[span.start : span.stop]

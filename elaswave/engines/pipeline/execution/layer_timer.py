@@ -20,8 +20,8 @@ IDLE = -1  # in place of a layer, in the stamp from which a pass only waits
 PassKey = tuple[int, int, int]  # kind of pass, first layer, last layer + 1
 
 
-class Meter:
-    """Sums the time of passes per leg, over committed steps, until they are reported."""
+class LayerTimer:
+    """Sums the time of passes per segment, over committed steps, until they are reported."""
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
         self.now = clock.monotonic
@@ -29,8 +29,8 @@ class Meter:
         self._new_passes: list[tuple[PassKey, float, float]] = []  # of the open step, with seconds and work
         self._sums: dict[PassKey, list[float]] = {}  # seconds and work of committed steps
         self._layer_seconds = [[0.0] * num_layers for _ in range(PASSES)]
-        self._stamps: list[tuple[int, float]] = []  # layer, and the time at which the present pass finished it
-        self._timed_legs: set[int] = set()  # first layers of the runs that this step has timed layer by layer
+        self._timestamps: list[tuple[int, float]] = []  # layer, and the time at which the present pass finished it
+        self._timed_segments: set[int] = set()  # first layers of the runs that this step has timed layer by layer
         self._is_on = False
         self._new_messages: list[tuple[int, float]] = []  # nanoseconds and work of this step's messages
         self._messages_ns = 0.0
@@ -42,8 +42,8 @@ class Meter:
         """Start an attempt: discard measurements of an interrupted one, and measure only a whole step."""
         self._new_passes.clear()
         self._new_messages.clear()
-        self._stamps.clear()
-        self._timed_legs.clear()
+        self._timestamps.clear()
+        self._timed_segments.clear()
         self._is_on = is_whole_step
 
     def should_time_layers(self, start: int) -> bool:
@@ -51,22 +51,22 @@ class Meter:
 
         That is done in one micro-batch per step, so that the others need no hooks.
         """
-        return self._is_on and start not in self._timed_legs
+        return self._is_on and start not in self._timed_segments
 
     def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
         """Record when a layer's forward ended, and have the arrival of its output's gradient recorded, too."""
-        self._stamps.append((layer, self.now()))
+        self._timestamps.append((layer, self.now()))
         if output is not None and output.requires_grad:
             output.register_hook(partial(self._note_gradient, layer))
 
     def _note_gradient(self, layer: int, gradient: torch.Tensor) -> None:
         """Record that the backward pass has finished the layer above `layer`, whose output gradient has arrived."""
-        self._stamps.append((layer + 1, self.now()))
+        self._timestamps.append((layer + 1, self.now()))
 
     def note_idle(self) -> None:
         """Record that the present pass only waits from now on, as for a simulated clock; all its layers share that."""
-        if self._stamps:
-            self._stamps.append((IDLE, self.now()))
+        if self._timestamps:
+            self._timestamps.append((IDLE, self.now()))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         """Record the time since `began` for a pass through the layers [start, stop) that has just ended.
@@ -77,10 +77,10 @@ class Meter:
             return
         ended = self.now()
         self._new_passes.append(((kind, start, stop), ended - began, work))
-        if self._stamps:
+        if self._timestamps:
             self._split_by_layer(kind, start, stop, began, ended)
         if kind == FORWARD:
-            self._timed_legs.add(start)
+            self._timed_segments.add(start)
 
     def wall_ns(self) -> int:
         return round(1e9 * self._wall())
@@ -95,11 +95,11 @@ class Meter:
 
         The time after the last of these stamps goes to the last layer of the pass.
         """
-        ended = dict(self._stamps).get(IDLE, ended)
-        stamps = [(layer, at) for layer, at in self._stamps if start <= layer < stop and at >= began]
-        self._stamps.clear()
+        ended = dict(self._timestamps).get(IDLE, ended)
+        timestamps = [(layer, at) for layer, at in self._timestamps if start <= layer < stop and at >= began]
+        self._timestamps.clear()
         before = began
-        for layer, at in stamps:
+        for layer, at in timestamps:
             self._layer_seconds[kind][layer] += at - before
             before = at
         self._layer_seconds[kind][stop - 1 if kind == FORWARD else start] += ended - before
@@ -126,27 +126,27 @@ class Meter:
         return report
 
     def report_layers(
-        self, held_layers: Sequence[int], weights: Sequence[float], num_rows: int, slowdown: float = 1.0
+        self, held_layers: Sequence[int], costs: Sequence[float], num_rows: int, slowdown: float = 1.0
     ) -> list[int]:
         """Return the times and the work since the last report, as `LAYER_WORDS` integers per layer, for the planner.
 
         Args:
-            weights: the layers' costs, by which times that were not measured by layer are split.
+            costs: the layers' costs, by which times that were not measured by layer are split.
             num_rows: the number of layers to pad the report to, so that all members' reports have one length.
             slowdown: the effect of the device's clock, which is taken out of the times.
         """
         position = {layer: number for number, layer in enumerate(held_layers)}
-        table = [[0.0] * LAYER_WORDS for _ in range(num_rows)]
+        rows = [[0.0] * LAYER_WORDS for _ in range(num_rows)]
         for (kind, start, stop), (seconds, work) in self._sums.items():
             shares = self._layer_seconds[kind][start:stop]
             if not all(share > 0 for share in shares):
-                shares = list(weights[start:stop])
+                shares = list(costs[start:stop])
             for layer, share in zip(range(start, stop), shares, strict=True):
                 if layer in position:
-                    table[position[layer]][kind] += seconds * share / sum(shares) * 1e9 / slowdown
-                    table[position[layer]][PASSES] += work if kind == FORWARD else 0
+                    rows[position[layer]][kind] += seconds * share / sum(shares) * 1e9 / slowdown
+                    rows[position[layer]][PASSES] += work if kind == FORWARD else 0
         self._sums.clear()
-        return [round(value) for row in table for value in row]
+        return [round(value) for row in rows for value in row]
 
 
 class _TimedPass(NamedTuple):
@@ -156,51 +156,51 @@ class _TimedPass(NamedTuple):
     began: int
     ended: int
     work: float
-    stamps: list[tuple[int, float]]
+    timestamps: list[tuple[int, float]]
 
 
-class DeviceMeter(Meter):
-    """A `Meter` that times passes by events on a device. Times are indices of events until the step is committed."""
+class DeviceLayerTimer(LayerTimer):
+    """A `LayerTimer` that uses events on a device. Times are indices of events until the step is committed."""
 
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
         super().__init__(num_layers, clock)
         self._device = device
-        self.now = self._mark  # in place of the host's clock, as the host runs ahead of the device
-        self._marks: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
+        self.now = self._record_event  # in place of the host's clock, as the host runs ahead of the device
+        self._events: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
         self._passes: list[_TimedPass] = []  # passes whose events `commit` will turn into seconds
 
-    def _mark(self) -> float:
+    def _record_event(self) -> float:
         """Record a timing event on the device, and return its index, which stands for the time until `commit`."""
         if not self._is_on:
             return 0.0
-        self._marks.append(torch.Event(self._device, enable_timing=True))
-        self._marks[-1].record()
-        return float(len(self._marks) - 1)
+        self._events.append(torch.Event(self._device, enable_timing=True))
+        self._events[-1].record()
+        return float(len(self._events) - 1)
 
     def begin(self, *, is_whole_step: bool) -> None:
         super().begin(is_whole_step=is_whole_step)
-        self._marks = []
+        self._events = []
         self._passes = []
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
-        """Record a pass as `Meter.note_pass` does, but by device events, which `commit` turns into seconds."""
+        """Record a pass as `LayerTimer.note_pass` does, but by device events, which `commit` turns into seconds."""
         if not self._is_on:
             return
-        self._passes.append(_TimedPass((kind, start, stop), int(began), int(self.now()), work, self._stamps.copy()))
-        self._stamps.clear()
+        self._passes.append(_TimedPass((kind, start, stop), int(began), int(self.now()), work, self._timestamps.copy()))
+        self._timestamps.clear()
         if kind == FORWARD:
-            self._timed_legs.add(start)
+            self._timed_segments.add(start)
 
     def commit(self) -> None:
         """Convert the step's events to seconds, and add them to the sums. The device must have finished the step."""
-        times = [self._marks[0].elapsed_time(mark) / 1e3 for mark in self._marks]
-        for marked in self._passes:
-            began = times[marked.began]
-            ended = times[marked.ended]
-            self._new_passes.append((marked.key, ended - began, marked.work))
-            if marked.stamps:
-                self._stamps = [(layer, times[int(mark)]) for layer, mark in marked.stamps]
-                self._split_by_layer(*marked.key, began, ended)
-        self._marks = []
+        times = [self._events[0].elapsed_time(event) / 1e3 for event in self._events]
+        for timed_pass in self._passes:
+            began = times[timed_pass.began]
+            ended = times[timed_pass.ended]
+            self._new_passes.append((timed_pass.key, ended - began, timed_pass.work))
+            if timed_pass.timestamps:
+                self._timestamps = [(layer, times[int(event)]) for layer, event in timed_pass.timestamps]
+                self._split_by_layer(*timed_pass.key, began, ended)
+        self._events = []
         self._passes = []
         super().commit()

@@ -13,15 +13,15 @@ from elaswave.engines.pipeline.execution.embeddings import limits_of
 from elaswave.engines.pipeline.execution.experts import biases_of
 from elaswave.engines.pipeline.execution.loss import LossSum
 from elaswave.engines.pipeline.execution.module_copies import (
-    ListedLayer,
-    ListedModules,
+    ScriptLayer,
+    ScriptModules,
     SkipInit,
     check_layer,
     copy_of,
     model_error,
     with_same_hooks,
 )
-from elaswave.engines.pipeline.execution.parameter_table import ParameterUse, Table, tabulate
+from elaswave.engines.pipeline.execution.parameter_table import ParameterTable, ParameterUse, make_parameter_table
 from elaswave.engines.pipeline.models.shape import SMALL_SHARE
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
@@ -51,11 +51,11 @@ class Layers:
         self.names = tuple(entry.name or str(number) for number, entry in enumerate(self._entries))
         if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
             raise model_error(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
-        listed = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ListedLayer)}
-        self.listed = ListedModules(listed, self.names)
+        script_layers = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ScriptLayer)}
+        self.script_modules = ScriptModules(script_layers, self.names)
         skeletons = [self.skeleton(number) for number in range(self.num_layers)]
         self._matrix_elements = tuple(
-            sum(map(_elements_multiplied, self.listed.originals.get(number, [skeleton])))
+            sum(map(_elements_multiplied, self.script_modules.originals.get(number, [skeleton])))
             for number, skeleton in enumerate(skeletons)
         )
         uses = [self._parameter_uses(number, skeleton) for number, skeleton in enumerate(skeletons)]
@@ -63,15 +63,15 @@ class Layers:
         self._needing_init: set[int] = set()  # layers that can't be built under `SkipInit`
         _check_owned(model, skeletons)
         try:
-            self.table: Table = tabulate(uses, self.names)
-            self.norm_limits = limits_of(skeletons, self.names, self.table)
+            self.parameter_table: ParameterTable = make_parameter_table(uses, self.names)
+            self.norm_limits = limits_of(skeletons, self.names, self.parameter_table)
         except ValueError as error:
             raise model_error(model, str(error)) from error
         self.bias_rates = {
             index: rates[parameter]
             for number, skeleton in enumerate(skeletons)
             if (rates := biases_of(skeleton))
-            for parameter, (_, index) in zip(skeleton.parameters(), self.table.of_layer(number), strict=True)
+            for parameter, (_, index) in zip(skeleton.parameters(), self.parameter_table.of_layer(number), strict=True)
             if parameter in rates
         }
 
@@ -79,26 +79,28 @@ class Layers:
         """Build layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
         module = self._build_untied(number)
         parameters = dict(module.named_parameters())
-        for name, index in self.table.of_layer(number):
-            if index in self.listed.loaded_weights:
-                parameters[name].data.copy_(self.listed.loaded_weights[index])
+        for name, index in self.parameter_table.of_layer(number):
+            if index in self.script_modules.loaded_weights:
+                parameters[name].data.copy_(self.script_modules.loaded_weights[index])
         for first, pairs in self._defined_elsewhere(number).items():
             source = dict(self._build_untied(first).named_parameters())
             for name, first_name in pairs:
                 parameters[name].data.copy_(source[first_name].data)
         return module
 
-    def unlisted_parameters(self) -> list[int]:
+    def layer_spec_parameters(self) -> list[int]:
         """Return the indices of the parameters whose first use is in a LayerSpec, not in a module of the script."""
         return [
-            i for i, parameter in enumerate(self.table.parameters) if parameter.uses[0][0] not in self.listed.modules
+            i
+            for i, parameter in enumerate(self.parameter_table.parameters)
+            if parameter.uses[0][0] not in self.script_modules.modules
         ]
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
         """Set the initial values of parameters, and of buffers of listed modules, from a state dict."""
-        buffers = self.listed.persistent_buffers()
-        parameters = self.table.parameters
-        shapes = self.table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
+        buffers = self.script_modules.persistent_buffers()
+        parameters = self.parameter_table.parameters
+        shapes = self.parameter_table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
         if strict and (different := sorted(shapes.keys() ^ state.keys())):
             problem = "the state lacks" if different[0] in shapes else "the model has no"
             raise model_error(self._model, f"load_state_dict: {problem} {different[0]}")
@@ -111,11 +113,15 @@ class Layers:
         for parameter in parameters:
             number, inside = parameter.uses[0]
             values = state.get(parameter.name)
-            if values is not None and number in self.listed.modules:
-                self.listed.initial_values(self.listed.modules[number].get_parameter(inside)).copy_(values)
-        unlisted = self.unlisted_parameters()
-        if any(parameters[index].name in state for index in unlisted):
-            self.listed.loaded_weights = {index: self._values_to_load(index, state) for index in unlisted}
+            if values is not None and number in self.script_modules.modules:
+                self.script_modules.initial_values(self.script_modules.modules[number].get_parameter(inside)).copy_(
+                    values
+                )
+        spec_parameters = self.layer_spec_parameters()
+        if any(parameters[index].name in state for index in spec_parameters):
+            self.script_modules.loaded_weights = {
+                index: self._values_to_load(index, state) for index in spec_parameters
+            }
 
     def build_uninitialised(self, number: int) -> nn.Module:
         """Build layer `number` in training mode, with arbitrary parameter values, which must be overwritten."""
@@ -138,17 +144,17 @@ class Layers:
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
             return self.build_uninitialised(number).to(dtype)
-        if self.listed.has_changed_buffers(number):
+        if self.script_modules.has_changed_buffers(number):
             why = f"the script changed buffers of layer {self.names[number]} while the job trains"
             raise model_error(self._model, f"{why}; they must stay constant")
-        self.listed.keep_initial()
-        first = {self.table.parameters[index].uses[0] for _, index in self.table.of_layer(number)}
+        self.script_modules.keep_initial()
+        first = {self.parameter_table.parameters[index].uses[0] for _, index in self.parameter_table.of_layer(number)}
         shared = {
             id(parameter)
             for name, parameter in entry.module.named_parameters()
             if (number, name) in first and dtype is parameter.dtype
         }
-        copied = self._copy_listed(
+        copied = self._copy_script_module(
             number,
             lambda parameter: (
                 parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
@@ -161,14 +167,16 @@ class Layers:
 
         This builds the layer that defines the unit, unless the script has listed that layer or loaded its weights.
         """
-        parameters = self.table.of_unit(unit)
+        parameters = self.parameter_table.of_unit(unit)
         if not parameters:
             return torch.empty(0, dtype=torch.float32)
         number = parameters[0].uses[0][0]  # a use is (layer, name in it), and the first one defines the weight
-        if (given := self.listed.modules.get(number)) is not None:
-            values = {name: self.listed.initial_values(parameter) for name, parameter in given.named_parameters()}
-        elif loaded := self.listed.loaded_weights:
-            values = {name: loaded[index] for name, index in self.table.of_layer(number) if index in loaded}
+        if (given := self.script_modules.modules.get(number)) is not None:
+            values = {
+                name: self.script_modules.initial_values(parameter) for name, parameter in given.named_parameters()
+            }
+        elif loaded := self.script_modules.loaded_weights:
+            values = {name: loaded[index] for name, index in self.parameter_table.of_layer(number) if index in loaded}
         else:
             values = {name: parameter.detach() for name, parameter in self._build_untied(number).named_parameters()}
         return torch.cat([values[parameter.uses[0][1]].reshape(-1) for parameter in parameters])
@@ -191,14 +199,16 @@ class Layers:
             elements + small if cost is None else float(cost)
             for elements, cost in zip(self._matrix_elements, given, strict=True)
         )
-        return Profile(costs=costs, unit_elements=self.table.unit_sizes(), users=self.table.users)
+        return Profile(
+            costs=costs, unit_elements=self.parameter_table.unit_sizes(), users=self.parameter_table.layers_by_unit
+        )
 
     def _values_to_load(self, index: int, state: Mapping[str, torch.Tensor]) -> torch.Tensor:
         """Return the values of parameter `index` from a state dict, or its initial values if the dict lacks it."""
-        parameter = self.table.parameters[index]
+        parameter = self.parameter_table.parameters[index]
         if (values := state.get(parameter.name)) is not None:
             return values.detach().float().clone()
-        start = self.table.unit_bounds[parameter.unit][0]
+        start = self.parameter_table.unit_bounds[parameter.unit][0]
         unit_values = self.initial_values(parameter.unit)
         return unit_values[parameter.start - start : parameter.stop - start].view(parameter.shape)
 
@@ -208,8 +218,8 @@ class Layers:
         The result maps that earlier layer to pairs of (name in this layer, name in that one).
         """
         by_layer: dict[int, list[tuple[str, str]]] = {}
-        for name, index in self.table.of_layer(number):
-            first, first_name = self.table.parameters[index].uses[0]
+        for name, index in self.parameter_table.of_layer(number):
+            first, first_name = self.parameter_table.parameters[index].uses[0]
             if first != number:
                 by_layer.setdefault(first, []).append((name, first_name))
         return by_layer
@@ -221,7 +231,10 @@ class Layers:
     def _checked(self, number: int, module: nn.Module) -> nn.Module:
         """Return a new layer in training mode; raise ConfigError if its parameters differ from the table's."""
         shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
-        expected = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
+        expected = tuple(
+            (name, self.parameter_table.parameters[index].shape)
+            for name, index in self.parameter_table.of_layer(number)
+        )
         if shapes != expected:
             raise model_error(self._model, f"layer {self.names[number]} was built with other parameters than before")
         return module.train()
@@ -235,14 +248,16 @@ class Layers:
             if any(parameter.is_meta for parameter in module.parameters()):
                 raise self._reused_layer_error(number)
             return module
-        return self._copy_listed(
-            number, lambda parameter: with_same_hooks(parameter, self.listed.initial_values(parameter).clone())
+        return self._copy_script_module(
+            number, lambda parameter: with_same_hooks(parameter, self.script_modules.initial_values(parameter).clone())
         )
 
-    def _copy_listed(self, number: int, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+    def _copy_script_module(self, number: int, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
         """Copy the module that the script has given as layer `number`; `replace` gives the copy's parameters."""
         try:
-            return copy_of(self.listed.modules[number], replace, originals=self.listed.originals[number]).cpu()
+            return copy_of(
+                self.script_modules.modules[number], replace, originals=self.script_modules.originals[number]
+            ).cpu()
         except (RuntimeError, TypeError) as error:
             why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
             raise model_error(self._model, why) from error
@@ -250,7 +265,7 @@ class Layers:
     def skeleton(self, number: int) -> nn.Module:
         """Return layer `number` for inspecting its shapes, if possible without allocating memory."""
         entry = self._entries[number]
-        module = entry.module if isinstance(entry, ListedLayer) else self._build_without_values(number, entry)
+        module = entry.module if isinstance(entry, ScriptLayer) else self._build_without_values(number, entry)
         check_layer(self._model, self.names[number], module)
         return module
 
@@ -323,7 +338,7 @@ def _seeded(seed: int, number: int) -> Iterator[None]:
         yield
 
 
-def _entries_of(model: object) -> tuple[ListedLayer | LayerSpec, ...]:
+def _entries_of(model: object) -> tuple[ScriptLayer | LayerSpec, ...]:
     """Return the layers of a model, which is a sequence or has `layers()`; raise ConfigError for anything else."""
     if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
         entries = list(model)
@@ -334,9 +349,9 @@ def _entries_of(model: object) -> tuple[ListedLayer | LayerSpec, ...]:
     if not entries:
         raise model_error(model, "it has no layers; list at least one")
     for number, entry in enumerate(entries):
-        if not isinstance(entry, nn.Module | ListedLayer | LayerSpec):
+        if not isinstance(entry, nn.Module | ScriptLayer | LayerSpec):
             raise model_error(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
-    return tuple(ListedLayer(entry, "", [entry]) if isinstance(entry, nn.Module) else entry for entry in entries)
+    return tuple(ScriptLayer(entry, "", [entry]) if isinstance(entry, nn.Module) else entry for entry in entries)
 
 
 def _loss_of(model: object) -> LossSum:

@@ -13,7 +13,7 @@ from elaswave.errors import ConfigError, ProtocolError
 from elaswave.state.mapped_tensors import bytes_of
 
 TAG_BASE = 1 << 20
-LEGS_MAX = 1 << 12
+SEGMENTS_MAX = 1 << 12
 DTYPES = (
     torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8,
     torch.uint8, torch.bool,
@@ -29,11 +29,11 @@ Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
 
 
 def message_tag(micro_batch: int, edge: int, *, back: bool) -> int:
-    """Return the tag of a message between legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt.
+    """Return the tag of the activations that follow segment `edge`; it is equal at both ends, and unique in a step.
 
     It is even; a header has this tag, and an activation's payload the next one.
     """
-    return TAG_BASE + ((micro_batch * LEGS_MAX + edge) * 2 + back) * 2
+    return TAG_BASE + ((micro_batch * SEGMENTS_MAX + edge) * 2 + back) * 2
 
 
 def encode_header(tensors: Sequence[torch.Tensor]) -> torch.Tensor:

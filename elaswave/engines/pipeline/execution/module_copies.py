@@ -34,7 +34,7 @@ ABSENT = "_elaswave_absent"
 doesn't have it."""
 
 
-class ListedLayer(NamedTuple):
+class ScriptLayer(NamedTuple):
     """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`."""
 
     module: nn.Module
@@ -165,7 +165,7 @@ def _is_in_place(func: Any) -> bool:
     return name.endswith("_") and not name.endswith("__") and func not in _METADATA_OPERATIONS
 
 
-class ListedModules:
+class ScriptModules:
     """The layers that the script has listed as modules, not as LayerSpecs, by number.
 
     The script's initial values, which may differ between workers at first, are kept until the job has committed a step,
@@ -176,14 +176,14 @@ class ListedModules:
         loaded_weights: the weights that `load_state_dict` gave for layers without a module, by index of the parameter.
     """
 
-    def __init__(self, layers: Mapping[int, ListedLayer], names: Sequence[str]) -> None:
+    def __init__(self, layers: Mapping[int, ScriptLayer], names: Sequence[str]) -> None:
         self.modules = {number: layer.module for number, layer in layers.items()}
         self.originals = {number: layer.originals for number, layer in layers.items()}
         self._names = names
         self._frozen_digests: dict[int, str] | None = None
         self.loaded_weights: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
-        self._has_begun = False
+        self._has_committed_step = False
 
     def parameters(self) -> list[nn.Parameter]:
         by_id = {id(parameter): parameter for module in self.modules.values() for parameter in module.parameters()}
@@ -191,14 +191,14 @@ class ListedModules:
 
     def keep_initial(self) -> None:
         """Hold on to the script's initial weights before training replaces them, as an early failure needs them."""
-        if not self._initial and not self._has_begun:
+        if not self._initial and not self._has_committed_step:
             self._initial = {id(parameter): parameter.data for parameter in self.parameters()}
 
     def forget_initial(self) -> None:
         """Free the initial weights once a step is committed, as no recovery goes back to them any more."""
         self._initial = {}
         self.loaded_weights = {}
-        self._has_begun = True
+        self._has_committed_step = True
 
     def initial_values(self, parameter: nn.Parameter) -> torch.Tensor:
         """Return the script's initial values of a parameter; writing into them changes what the job starts with."""

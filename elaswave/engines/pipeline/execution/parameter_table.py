@@ -38,12 +38,12 @@ class Parameter:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Table:
-    """All parameters of a model; `users` are the layers that use each unit, ascending: (l,) for unit l < L."""
+class ParameterTable:
+    """All parameters of a model; `layers_by_unit` are the layers that use each unit, ascending: (l,) for unit l < L."""
 
     num_layers: int
     parameters: tuple[Parameter, ...]
-    users: tuple[tuple[int, ...], ...]
+    layers_by_unit: tuple[tuple[int, ...], ...]
     layers: tuple[tuple[tuple[str, int], ...], ...]
 
     @cached_property
@@ -56,7 +56,7 @@ class Table:
         return self.parameters[-1].stop if self.parameters else 0
 
     def unit_sizes(self) -> tuple[int, ...]:
-        sizes = [0] * len(self.users)
+        sizes = [0] * len(self.layers_by_unit)
         for parameter in self.parameters:
             sizes[parameter.unit] += parameter.stop - parameter.start
         return tuple(sizes)
@@ -75,7 +75,7 @@ class Table:
         return {parameter.name: parameter.shape for parameter in self.parameters}
 
 
-def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> Table:
+def make_parameter_table(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> ParameterTable:
     """Build the table from the parameters of each layer; a weight with several uses gets a unit of its own."""
     ties = grouped(
         (use.tie, (number, use)) for number, layer in enumerate(layers) for use in layer if use.tie is not None
@@ -93,10 +93,10 @@ def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> 
         index_of_use |= dict.fromkeys(parameter.uses, len(parameters))
         parameters.append(parameter)
         start = parameter.stop
-    return Table(
+    return ParameterTable(
         num_layers=len(layers),
         parameters=tuple(parameters),
-        users=(
+        layers_by_unit=(
             *((number,) for number in range(len(layers))),
             *(tuple(number for number, _ in uses) for uses in shared.values()),
         ),
@@ -138,8 +138,8 @@ class BucketSpan:
 class Buckets:
     """The buckets that a worker holds, and the place of each unit and parameter in their flat buffers."""
 
-    def __init__(self, table: Table, keys: Sequence[BucketKey]) -> None:
-        self.table = table
+    def __init__(self, table: ParameterTable, keys: Sequence[BucketKey]) -> None:
+        self.parameter_table = table
         self.keys = tuple(keys)
         self.units = tuple(sorted(unit for key in keys for unit in key))
         self._sizes: dict[BucketKey, int] = {}
@@ -160,7 +160,7 @@ class Buckets:
 
     def of_parameter(self, index: int) -> BucketSpan:
         """Return the bucket that has parameter `index`, and the parameter's range in its flat buffer."""
-        parameter = self.table.parameters[index]
+        parameter = self.parameter_table.parameters[index]
         unit = self._units[parameter.unit]
-        start = unit.start + parameter.start - self.table.unit_bounds[parameter.unit][0]
+        start = unit.start + parameter.start - self.parameter_table.unit_bounds[parameter.unit][0]
         return BucketSpan(unit.bucket, start, start + parameter.stop - parameter.start)

@@ -11,11 +11,11 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.engines.pipeline.execution.embeddings import protect_layer, protect_listed_module, release_listed_module
+from elaswave.engines.pipeline.execution.embeddings import protect_layer, protect_script_module, release_script_module
 from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.engines.pipeline.execution.module_copies import ABSENT, ListedModules, share_hooks
+from elaswave.engines.pipeline.execution.module_copies import ABSENT, ScriptModules, share_hooks
 from elaswave.engines.pipeline.execution.modules import cast
-from elaswave.engines.pipeline.execution.parameter_table import Table
+from elaswave.engines.pipeline.execution.parameter_table import ParameterTable
 from elaswave.errors import ConfigError, Dismissed
 
 ELSEWHERE = (
@@ -25,17 +25,17 @@ ELSEWHERE = (
 TOO_LATE = "the job was done before this worker could take part; the other workers have the trained weights"
 
 
-class Mirror:
+class ScriptParameters:
     """Keeps the parameters of the listed modules in step with the weights that this worker has."""
 
-    def __init__(self, listed: ListedModules, table: Table) -> None:
-        self._listed = listed
+    def __init__(self, script_modules: ScriptModules, table: ParameterTable) -> None:
+        self._script_modules = script_modules
         self._parameters = {
             id(parameter): (parameter, index)
-            for number, module in listed.modules.items()
+            for number, module in script_modules.modules.items()
             for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
         }
-        self._originals = [module for modules in listed.originals.values() for module in modules]
+        self._originals = [module for modules in script_modules.originals.values() for module in modules]
         self._requires_grad = [
             (parameter, parameter.requires_grad) for module in self._originals for parameter in module.parameters()
         ]
@@ -55,23 +55,25 @@ class Mirror:
         """
         if not self._handles:
             for module in self._originals:
-                protect_listed_module(module)
+                protect_script_module(module)
                 self._handles += [
                     module.register_state_dict_pre_hook(_refuse_if_absent),
                     module.register_state_dict_post_hook(_clone_saved_weights),
                 ]
         pairs = [
-            (listed, parameter)
-            for number in self._listed.modules.keys() & computing.keys()
-            for listed, (parameter, _) in zip(self._listed.modules[number].parameters(), computing[number], strict=True)
+            (of_script, parameter)
+            for number in self._script_modules.modules.keys() & computing.keys()
+            for of_script, (parameter, _) in zip(
+                self._script_modules.modules[number].parameters(), computing[number], strict=True
+            )
         ]
-        self._shared = [listed for listed, parameter in pairs if listed is parameter]
-        self._separate = [(listed, parameter) for listed, parameter in pairs if listed is not parameter]
+        self._shared = [of_script for of_script, parameter in pairs if of_script is parameter]
+        self._separate = [(of_script, parameter) for of_script, parameter in pairs if of_script is not parameter]
         shared_ids = set(map(id, self._shared))
         for parameter, _ in self._parameters.values():
             if id(parameter) not in shared_ids:
                 parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
-        for number, module in self._listed.modules.items():
+        for number, module in self._script_modules.modules.items():
             lacks_weights = any(id(parameter) not in shared_ids for parameter in module.parameters())
             self._mark_missing(number, absent=lacks_weights)
         self.note_versions()
@@ -91,8 +93,8 @@ class Mirror:
 
         Also passes hooks that the script has registered since on to the parameters of the computation.
         """
-        for listed, parameter in self._separate:
-            share_hooks(listed, parameter)
+        for of_script, parameter in self._separate:
+            share_hooks(of_script, parameter)
         present = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
         if present == self._noted_versions:
             return False, False
@@ -107,7 +109,7 @@ class Mirror:
         """Give every parameter of the script its own memory, with a copy of the `values` for its index."""
         for parameter, index in self._parameters.values():
             parameter.data = values(index).clone()
-        for number in self._listed.modules:
+        for number in self._script_modules.modules:
             self._mark_missing(number, absent=False)
 
     def release(self) -> None:
@@ -115,7 +117,7 @@ class Mirror:
         for handle in self._handles:
             handle.remove()
         for module in self._originals:
-            release_listed_module(module)
+            release_script_module(module)
         self._handles = []
         self._shared = []
         self._separate = []
@@ -123,7 +125,7 @@ class Mirror:
 
     def _mark_missing(self, number: int, *, absent: bool) -> None:
         """Make the script's modules of a layer raise when called while their weights are `absent`, or undo that."""
-        for module in self._listed.originals[number]:
+        for module in self._script_modules.originals[number]:
             if absent and module not in self._refusal_hooks:
                 vars(module)[ABSENT] = ELSEWHERE
                 self._refusal_hooks[module] = module.register_forward_pre_hook(_refuse_if_absent)
@@ -148,28 +150,28 @@ def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, 
             state[name] = state[name].clone()
 
 
-class Replica:
+class EvaluationModel:
     """A copy of all layers for evaluation, with its own buffers. Parameters of listed modules are the script's."""
 
-    def __init__(self, layers: Layers, is_listed: Callable[[nn.Parameter], bool]) -> None:
-        """Build all layers in evaluation mode; `is_listed` tells the script's own parameters, which `bind` skips."""
+    def __init__(self, layers: Layers, is_of_script: Callable[[nn.Parameter], bool]) -> None:
+        """Build all layers in evaluation mode; `is_of_script` tells the script's own parameters, which `bind` skips."""
         self._modules = [
             layers.build_for_computation(number, torch.float32).eval() for number in range(layers.num_layers)
         ]
         for module in self._modules:
             protect_layer(module)
         self.parameters: dict[int, nn.Parameter] = {}
-        self._unlisted_parameters: list[tuple[nn.Parameter, int]] = []
+        self._own_parameters: list[tuple[nn.Parameter, int]] = []
         for number, module in enumerate(self._modules):
             named = dict(module.named_parameters())
-            for name, index in layers.table.of_layer(number):
+            for name, index in layers.parameter_table.of_layer(number):
                 self.parameters.setdefault(index, named[name])
-                if not is_listed(named[name]):
-                    self._unlisted_parameters.append((named[name], index))
+                if not is_of_script(named[name]):
+                    self._own_parameters.append((named[name], index))
 
     def bind(self, values: Callable[[int], torch.Tensor]) -> None:
         """Point the parameters that aren't the script's own to `values`, a function of their index in the table."""
-        for parameter, index in self._unlisted_parameters:
+        for parameter, index in self._own_parameters:
             parameter.data = values(index)
 
     def __call__(self, x: Any) -> Any:

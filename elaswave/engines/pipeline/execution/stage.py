@@ -19,7 +19,7 @@ from elaswave.engines.pipeline.execution import modules
 from elaswave.engines.pipeline.execution.embeddings import protect_layer
 from elaswave.engines.pipeline.execution.experts import Loads, counting_loads
 from elaswave.engines.pipeline.execution.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
-from elaswave.engines.pipeline.execution.layer_timer import DeviceMeter, Meter
+from elaswave.engines.pipeline.execution.layer_timer import DeviceLayerTimer, LayerTimer
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.loss import Loss
 from elaswave.engines.pipeline.execution.messages import Shapes
@@ -33,7 +33,7 @@ from elaswave.engines.pipeline.execution.modules import (
     cast,
 )
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets
-from elaswave.engines.pipeline.execution.script_parameters import Mirror
+from elaswave.engines.pipeline.execution.script_parameters import ScriptParameters
 from elaswave.engines.pipeline.execution.tied_weights import TiedGradients
 from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights, move_to_device
 from elaswave.state.numerics.flat_sums import Accumulator
@@ -47,7 +47,7 @@ IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its 
 
 @dataclass(slots=True, kw_only=True)
 class Pass:
-    """A micro-batch that was computed forward through a leg, but not completely backward."""
+    """A micro-batch that was computed forward through a segment, but not completely backward."""
 
     samples: Sequence[int]
     inputs: Tensors  # received activations, detached; those that take a gradient require one
@@ -96,9 +96,9 @@ class Stage:
         self.sums_squares: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
         self._square_scale = 1.0
         self._is_evaluating = False
-        empty = Buckets(layers.table, ())
+        empty = Buckets(layers.parameter_table, ())
         self.held_layers: tuple[int, ...] = ()
-        self.meter = Meter(layers.num_layers)
+        self.timer = LayerTimer(layers.num_layers)
         self.weights = Weights(empty, dtype)
         self.gradients = StageGradients(empty, make_accumulator)
         self._make_accumulator = make_accumulator
@@ -106,8 +106,10 @@ class Stage:
         self._device_weights: DeviceWeights | None = None
         self.host_copies: HostCopies | None = None  # copies activations to the host; None if they are there
         self.message_stream: torch.Stream | None = None  # on which they go to other devices instead
-        self.mirror = Mirror(layers.listed, layers.table)
-        self._mirrored_layers: tuple[int, ...] | None = None  # the held layers when `mirror` last followed them
+        self.script_parameters = ScriptParameters(layers.script_modules, layers.parameter_table)
+        self._layers_shown_to_script: tuple[int, ...] | None = (
+            None  # the held layers when `script_parameters` last followed them
+        )
         self._modules: dict[int, nn.Module] = {}
         self._parameters: dict[int, IndexedParameters] = {}  # by layer, those that are computed with
         self._host_parameters: dict[int, IndexedParameters] = {}  # the same ones, unless a device computes
@@ -124,7 +126,7 @@ class Stage:
         self.host_copies = HostCopies(device)
         self.message_stream = torch.Stream(device)
         self.loss.set_device(device)
-        self.meter = DeviceMeter(self.layers.num_layers, device)
+        self.timer = DeviceLayerTimer(self.layers.num_layers, device)
         self._seeded_layers = SeededLayers(self.layers.seed, generators(device))
         self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device), aligns=False)
         self.weights.device_parts = self._device_weights.parts
@@ -140,7 +142,7 @@ class Stage:
         self._passes = {}
         if self.held_layers == tuple(held) and self.weights.buckets.keys == tuple(keys):
             return
-        buckets = Buckets(self.layers.table, keys)
+        buckets = Buckets(self.layers.parameter_table, keys)
         self.weights = Weights.carried_over(self.weights, buckets, version)
         self.gradients.hold(buckets)
         for number in [number for number in self._modules if number not in held]:
@@ -175,7 +177,7 @@ class Stage:
 
     def _indexed_parameters(self, number: int, module: nn.Module) -> IndexedParameters:
         named = dict(module.named_parameters())
-        return [(named[name], index) for name, index in self.layers.table.of_layer(number)]
+        return [(named[name], index) for name, index in self.layers.parameter_table.of_layer(number)]
 
     def bind(self) -> None:
         """Point the layers' parameters, and those of the script's modules, to the memory of the weights."""
@@ -188,13 +190,13 @@ class Stage:
             if values is not None:
                 parameter.data = values
         self.weights.has_new_memory = False
-        if not self.layers.listed.modules:
+        if not self.layers.script_modules.modules:
             return
-        if self._mirrored_layers is self.held_layers:
-            self.mirror.note_versions()
+        if self._layers_shown_to_script is self.held_layers:
+            self.script_parameters.note_versions()
         else:
-            self.mirror.follow(self._host_parameters)
-            self._mirrored_layers = self.held_layers
+            self.script_parameters.follow(self._host_parameters)
+            self._layers_shown_to_script = self.held_layers
 
     def refresh_device_weights(self) -> None:
         if self._device_weights is not None:
@@ -215,15 +217,15 @@ class Stage:
     def bind_again(self) -> None:
         """Bind as `bind` does, even if the weights haven't moved, after the script's modules got other memory."""
         self.weights.has_new_memory = True
-        self._mirrored_layers = None
+        self._layers_shown_to_script = None
         self.bind()
 
     def hand_back(self, values: Callable[[int], torch.Tensor]) -> None:
         """Copy these values, by index in the table, into the script's modules; `bind` connects them again."""
-        self.mirror.fill(values)
-        self.mirror.release()
+        self.script_parameters.fill(values)
+        self.script_parameters.release()
         self.weights.has_new_memory = True
-        self._mirrored_layers = None
+        self._layers_shown_to_script = None
 
     def has_all_weights(self, version: int) -> bool:
         """Return whether this worker has the whole model's weights of step `version`, in float32."""
@@ -273,7 +275,7 @@ class Stage:
         takes_gradient: Sequence[bool],
         missing: tuple[Range, ...],
     ) -> Tensors:
-        """Compute layers [start, stop) for a micro-batch, and return the activations for the next leg.
+        """Compute layers [start, stop) for a micro-batch, and return the activations for the next segment.
 
         After the last layer, the result is the micro-batch's part of the mean loss per token.
 
@@ -283,8 +285,8 @@ class Stage:
         ids = self._source.ids(step, micro_batch)
         self.streams.select(step, ids)
         needs_gradients = any(low < stop for low, _ in missing)
-        is_last_leg = stop == self.layers.num_layers
-        inputs, targets = self._source.batch(ids) if start == 0 or is_last_leg else ((), torch.empty(0))
+        is_last_segment = stop == self.layers.num_layers
+        inputs, targets = self._source.batch(ids) if start == 0 or is_last_segment else ((), torch.empty(0))
         if start:
             flags = [flag and needs_gradients for flag in takes_gradient]
             received = copy_to_device(received, self.device)
@@ -299,7 +301,7 @@ class Stage:
         def compute() -> Tensors:
             with counting_loads(expert_loads):
                 output = self._compute((step, ids), start, stop, x)
-            if not is_last_leg:
+            if not is_last_segment:
                 return modules.as_tuple(output)
             output = output if isinstance(output, Mapping) else as_argument(modules.as_tuple(output))
             return (self.loss.part(output, targets),)
@@ -316,13 +318,15 @@ class Stage:
                 missing=missing,
                 expert_loads=expert_loads,
                 sums_squares=sums_squares,
-                ties=TiedGradients(self.layers.table, self._parameters, start, stop, missing) if sums_squares else None,
+                ties=TiedGradients(self.layers.parameter_table, self._parameters, start, stop, missing)
+                if sums_squares
+                else None,
             )
         return outputs
 
     def _compute(self, position: StepAndSamples, start: int, stop: int, x: Any) -> Any:
         """Run the layers [start, stop) on `x`; `position`, the step and the samples, seeds their random draws."""
-        times_layers = self.meter.should_time_layers(start)
+        times_layers = self.timer.should_time_layers(start)
         for number in range(start, stop):
             layer = partial(self._seeded_layers.call, number, position, self.streams.call_layer, self._modules[number])
             if self._uses_checkpointing and torch.is_grad_enabled():
@@ -330,7 +334,7 @@ class Stage:
             else:
                 x = layer(x)
             if times_layers:
-                self.meter.note_layer(number, modules.first_with_gradient(x) if number < stop - 1 else None)
+                self.timer.note_layer(number, modules.first_with_gradient(x) if number < stop - 1 else None)
         return x
 
     @torch.no_grad()
@@ -357,10 +361,10 @@ class Stage:
 
         They travel only in steps that sum squared gradients; see `ties`.
         """
-        leg = self._passes.get((micro_batch, start))
-        if leg is None or leg.ties is None or not leg.ties.received_sizes:
+        open_pass = self._passes.get((micro_batch, start))
+        if open_pass is None or open_pass.ties is None or not open_pass.ties.received_sizes:
             return []
-        return [(torch.float32, (sum(leg.ties.received_sizes.values()),))]
+        return [(torch.float32, (sum(open_pass.ties.received_sizes.values()),))]
 
     def backward_input(
         self,
@@ -372,59 +376,59 @@ class Stage:
         *,
         at_once: bool = False,
     ) -> Tensors:
-        """Run the first half of the backward pass, and return the gradients of the inputs for the previous leg.
+        """Run the first half of the backward pass, and return the gradients of the inputs for the previous segment.
 
         With `at_once`, no product is postponed; `backward_weight` must follow all the same.
         """
-        leg = self._passes[micro_batch, start]
-        self.streams.select(step, leg.samples)  # for recomputations, also those that a layer does by itself
-        if at_once and not leg.sums_squares:
-            leg.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, leg.missing))
-        if leg.ties is None:
-            return self._backward(leg, start, stop, gradients)
+        open_pass = self._passes[micro_batch, start]
+        self.streams.select(step, open_pass.samples)  # for recomputations, also those that a layer does by itself
+        if at_once and not open_pass.sums_squares:
+            open_pass.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, open_pass.missing))
+        if open_pass.ties is None:
+            return self._backward(open_pass, start, stop, gradients)
         tied_parts = None
-        if leg.ties.received_sizes:
+        if open_pass.ties.received_sizes:
             tied_parts = copy_to_device(gradients[-1], self.device)  # the next stage sends these last
             gradients = gradients[:-1]
-        input_gradients = self._backward(leg, start, stop, gradients)
-        return *input_gradients, *leg.ties.add_up(tied_parts, leg.gradients, leg.deferred)
+        input_gradients = self._backward(open_pass, start, stop, gradients)
+        return *input_gradients, *open_pass.ties.add_up(tied_parts, open_pass.gradients, open_pass.deferred)
 
-    def _backward(self, leg: Pass, start: int, stop: int, gradients: Sequence[torch.Tensor | None]) -> Tensors:
-        """Run autograd through a leg, keep its parameters' gradients in `leg`, and return those of its inputs."""
-        is_last_leg = stop == self.layers.num_layers
-        inputs = [x for x in leg.inputs if x.requires_grad]
-        layers = within(leg.missing, start, stop)
+    def _backward(self, open_pass: Pass, start: int, stop: int, gradients: Sequence[torch.Tensor | None]) -> Tensors:
+        """Run autograd through layers [start, stop); keep the parameters' gradients, and return the inputs'."""
+        is_last_segment = stop == self.layers.num_layers
+        inputs = [x for x in open_pass.inputs if x.requires_grad]
+        layers = within(open_pass.missing, start, stop)
         parameters = [
             parameter for layer in layers for parameter, _ in self._parameters[layer] if parameter.requires_grad
         ]
-        if leg.ties is not None:  # an earlier layer may need their parts, although their own layers are summed
-            tied = [parameter for parameter, _ in leg.ties.uses if parameter.requires_grad]
+        if open_pass.ties is not None:  # an earlier layer may need their parts, although their own layers are summed
+            tied = [parameter for parameter, _ in open_pass.ties.uses if parameter.requires_grad]
             parameters = [*dict.fromkeys([*parameters, *tied])]
-        if not leg.ends or not (inputs or parameters):
+        if not open_pass.ends or not (inputs or parameters):
             return tuple(torch.zeros_like(x) for x in inputs)
-        output_gradients = None if is_last_leg else copy_to_device(gradients, self.device)
-        results = modules.backward(leg.ends, output_gradients, [*inputs, *parameters], leg.deferred)
+        output_gradients = None if is_last_segment else copy_to_device(gradients, self.device)
+        results = modules.backward(open_pass.ends, output_gradients, [*inputs, *parameters], open_pass.deferred)
         for parameter, gradient in zip(parameters, results[len(inputs) :], strict=True):
             if gradient is not None:
-                leg.gradients[parameter] = gradient
-        leg.inputs = ()  # frees the graph
-        leg.ends = ()
+                open_pass.gradients[parameter] = gradient
+        open_pass.inputs = ()  # frees the graph
+        open_pass.ends = ()
         pairs = zip(inputs, results, strict=False)
         return tuple(torch.zeros_like(x) if gradient is None else gradient for x, gradient in pairs)
 
     def backward_weight(self, micro_batch: int, start: int, stop: int) -> None:
         """Run the second half of the backward pass, which adds the gradients of the weights to the sums."""
-        leg = self._passes.pop((micro_batch, start))
-        sums = self._summing_sink(micro_batch, start, stop, leg.missing)
-        sink = SquaringSink(sums, self._square_scale) if leg.sums_squares else sums
-        leg.deferred.compute(sink)
-        for parameter, gradient in leg.gradients.items():
+        open_pass = self._passes.pop((micro_batch, start))
+        sums = self._summing_sink(micro_batch, start, stop, open_pass.missing)
+        sink = SquaringSink(sums, self._square_scale) if open_pass.sums_squares else sums
+        open_pass.deferred.compute(sink)
+        for parameter, gradient in open_pass.gradients.items():
             sink.add(parameter, gradient)
         if isinstance(sink, SquaringSink):
             sink.close()
-        for bias, load in leg.expert_loads.items():
+        for bias, load in open_pass.expert_loads.items():
             sums.add_load(bias, load)
-        self.gradients.record(micro_batch, within(leg.missing, start, stop))
+        self.gradients.record(micro_batch, within(open_pass.missing, start, stop))
 
     def _summing_sink(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> SummingSink:
         """Return a sink that adds a micro-batch's gradients to the sums, for `missing` layers in [start, stop)."""
@@ -432,7 +436,7 @@ class Stage:
 
     def _find_sum_targets(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
         """Return where in the sums each parameter's gradient goes, for the `missing` layers within [start, stop)."""
-        table = self.layers.table
+        table = self.layers.parameter_table
         buckets = self.weights.buckets
         return {
             parameter: SumTarget(index, table.parameters[index].name, buckets.of_parameter(index))

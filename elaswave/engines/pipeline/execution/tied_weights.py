@@ -15,7 +15,7 @@ from torch import nn
 from elaswave.base.ranges import Ranges, within
 from elaswave.engines.pipeline.execution.gradients import dense
 from elaswave.engines.pipeline.execution.modules import DeferredProducts, Tensors
-from elaswave.engines.pipeline.execution.parameter_table import Table
+from elaswave.engines.pipeline.execution.parameter_table import ParameterTable
 
 
 class CollectingSink:
@@ -41,14 +41,16 @@ class TiedGradients:
     """The tied weights in one backward pass through the layers `start` to `stop`.
 
     Attributes:
-        uses: this leg's parameters that are tied, from the last layer to the first, each with its index in the table.
-        received_sizes: by index, the number of elements of each part that comes from the next leg in one flat float32
+        uses: this segment's parameters that are tied, from the last layer to the first, each with its index in the
+        table.
+        received_sizes: by index, the number of elements of each part that comes from the next segment in one flat
+        float32
             tensor.
     """
 
     def __init__(
         self,
-        table: Table,
+        table: ParameterTable,
         parameters: Mapping[int, Sequence[tuple[nn.Parameter, int]]],
         start: int,
         stop: int,

@@ -89,11 +89,11 @@ class Weights:
 
     def parameter(self, index: int) -> torch.Tensor | None:
         """Return a view of the weights of parameter `index`, in its shape; None if this worker lacks them."""
-        parameter = self.buckets.table.parameters[index]
+        parameter = self.buckets.parameter_table.parameters[index]
         flat = self.unit(parameter.unit)
         if flat is None:
             return None
-        start = parameter.start - self.buckets.table.unit_bounds[parameter.unit][0]
+        start = parameter.start - self.buckets.parameter_table.unit_bounds[parameter.unit][0]
         return flat[start : start + parameter.stop - parameter.start].view(parameter.shape)
 
     def put(self, unit: int, values: torch.Tensor, version: int) -> None:
@@ -123,18 +123,18 @@ class Weights:
             for unit in key:
                 span = self.buckets.of_unit(unit)
                 before = self._units.get(unit)
-                place = memory[span.start : span.stop]
-                if self._is_aligned(unit, place):
-                    self._units[unit] = place
+                in_bucket = memory[span.start : span.stop]
+                if self._is_aligned(unit, in_bucket):
+                    self._units[unit] = in_bucket
                 else:
-                    self._misaligned[unit] = place
+                    self._misaligned[unit] = in_bucket
                     if unit not in before_misaligned:
                         self._units[unit] = self._aligned_memory(unit)
                 self.has_new_memory |= before is None or before.data_ptr() != self._units[unit].data_ptr()
 
     def _offset_bytes(self, unit: int) -> int:
         """Return how far a unit would lie past an aligned address if all weights of the model were one buffer."""
-        return self.buckets.table.unit_bounds[unit][0] * self.dtype.itemsize % ALIGNMENT
+        return self.buckets.parameter_table.unit_bounds[unit][0] * self.dtype.itemsize % ALIGNMENT
 
     def _is_aligned(self, unit: int, values: torch.Tensor) -> bool:
         """Return whether `values` are aligned as the unit is in the whole model, or their alignment doesn't matter."""
@@ -142,7 +142,7 @@ class Weights:
 
     def _aligned_memory(self, unit: int) -> torch.Tensor:
         """Allocate memory for a unit at the alignment it has in the whole model, on which rounding may depend."""
-        start, stop = self.buckets.table.unit_bounds[unit]
+        start, stop = self.buckets.parameter_table.unit_bounds[unit]
         skipped = self._offset_bytes(unit) // self.dtype.itemsize
         return self._allocate(skipped + stop - start, self.dtype)[skipped:]
 
@@ -166,7 +166,7 @@ class Weights:
 
     def start_digests(self, version: int, digests: Digests) -> list[int]:
         """Start to compute a digest of each unit that has this version; returns these units."""
-        bounds = self.buckets.table.unit_bounds
+        bounds = self.buckets.parameter_table.unit_bounds
         units = [unit for unit, unit_version in self.versions.items() if unit_version == version]
         for unit in units:
             parts = self.device_parts(unit, version)
@@ -189,7 +189,7 @@ class Weights:
 
     def missing_units(self, version: int) -> list[int]:
         """Return the units of this worker's buckets that lack the weights of step `version`; empty ones don't count."""
-        bounds = self.buckets.table.unit_bounds
+        bounds = self.buckets.parameter_table.unit_bounds
         return [u for u in self.buckets.units if bounds[u][0] < bounds[u][1] and self.versions.get(u) != version]
 
 
@@ -222,7 +222,7 @@ class DeviceWeights:
 
     def hold(self, layers: Mapping[int, Sequence[tuple[nn.Parameter, int]]], weights: Weights) -> None:
         """Take the device parameters of the layers of a new plan; the next `refresh` fills them all."""
-        table = weights.buckets.table
+        table = weights.buckets.parameter_table
         self._versions = {}
         self._bounds = table.unit_bounds
         spans = [(table.parameters[index], parameter) for pairs in layers.values() for parameter, index in pairs]

@@ -177,16 +177,16 @@ def nominal_step_s(clocks: Clocks, member: int, busy_s: float, step_s: float) ->
 
 def _solve(request: Request) -> Clocks:
     """Choose the clocks for a request: raise those that limit the step, if that helps, and then lower the others."""
-    untouched = [request.nominal_mhz] * len(request.devices)
-    untouched_s = request.step_time_s(untouched)
-    before = (untouched_s, request.step_energy_j(untouched, untouched_s))
+    all_nominal = [request.nominal_mhz] * len(request.devices)
+    all_nominal_s = request.step_time_s(all_nominal)
+    before = (all_nominal_s, request.step_energy_j(all_nominal, all_nominal_s))
     nominal = [device.fixed_mhz or request.nominal_mhz for device in request.devices]
-    raised, pace_s = _raise_clocks(request)
+    raised, target_s = _raise_clocks(request)
     if raised != nominal and request.step_time_s(raised) > request.step_time_s(nominal) * (1 - EPSILON):
         raised = nominal
-        pace_s = request.longest_busy_s(nominal)
+        target_s = request.longest_busy_s(nominal)
     # available clocks are discrete, so raised members may finish earlier than requested
-    mhz = _lower_clocks(request, raised, min(pace_s, request.longest_busy_s(raised)))
+    mhz = _lower_clocks(request, raised, min(target_s, request.longest_busy_s(raised)))
     step_s = request.step_time_s(mhz)
     energy_j = request.step_energy_j(mhz, step_s)
     return Clocks(
@@ -206,18 +206,18 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
     top_mhz = request.highest_clock_up_to(request.profile.nominal_mhz * request.boost)
     total_s = sum(request.busy_s(device, device.fixed_mhz or nominal_mhz) * device.count for device in devices)
     mean_s = total_s / max(sum(device.count for device in devices), 1)
-    pace_s = max(mean_s, request.longest_busy_s([device.fixed_mhz or top_mhz for device in devices]))
-    clocks = [device.fixed_mhz or max(nominal_mhz, _lowest_clock(request, device, pace_s)) for device in devices]
-    return clocks, pace_s
+    target_s = max(mean_s, request.longest_busy_s([device.fixed_mhz or top_mhz for device in devices]))
+    clocks = [device.fixed_mhz or max(nominal_mhz, _lowest_clock(request, device, target_s)) for device in devices]
+    return clocks, target_s
 
 
-def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
+def _lower_clocks(request: Request, clocks: Sequence[int], target_s: float) -> list[int]:
     """Return the lowest clocks found at which a step takes no longer than tolerated.
 
     Members with the largest savings are tried first.
     """
     goal_s = request.step_time_s(clocks) * (1 + EPSILON + request.tolerance)
-    lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s) for device in request.devices]
+    lowest = [device.fixed_mhz or _lowest_clock(request, device, target_s) for device in request.devices]
     if request.step_time_s(lowest) <= goal_s:
         return lowest
     savings = [device.load_s * (clocks[member] - lowest[member]) for member, device in enumerate(request.devices)]
@@ -291,14 +291,16 @@ class AvailableClocks:
     range_mhz: tuple[int, ...]
 
 
-def common_clocks(offers: Sequence[AvailableClocks]) -> AvailableClocks:
+def common_clocks(by_member: Sequence[AvailableClocks]) -> AvailableClocks:
     """Return the clocks that all devices can be set to.
 
     If there are none, return those of any device, as clocks are chosen again when a device refuses one.
     """
-    ranges = [frozenset(offer.range_mhz) for offer in offers]
+    ranges = [frozenset(available.range_mhz) for available in by_member]
     shared = reduce(frozenset.intersection, ranges) or reduce(frozenset.union, ranges)
-    return AvailableClocks(nominal_mhz=min(offer.nominal_mhz for offer in offers), range_mhz=tuple(sorted(shared)))
+    return AvailableClocks(
+        nominal_mhz=min(available.nominal_mhz for available in by_member), range_mhz=tuple(sorted(shared))
+    )
 
 
 def clocks_of(
@@ -306,18 +308,18 @@ def clocks_of(
     costs: Sequence[float],
     parallelism: Parallelism,
     settings: Dvfs,
-    offer: AvailableClocks,
-    table: Timetable | None = None,
+    available: AvailableClocks,
+    timetable: Timetable | None = None,
     slowdowns: Sequence[float] | None = None,
 ) -> Clocks:
     """Choose a clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
-    table = table or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
-    peer_slowdowns = slowdowns or [1.0] * len(table.busy)
-    step_end = step_time_function(table, plan.tasks, costs, plan.message)
+    timetable = timetable or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
+    peer_slowdowns = slowdowns or [1.0] * len(timetable.busy)
+    step_end = step_time_function(timetable, plan.tasks, costs, plan.message)
     return choose(
-        [busy * by_peers for busy, by_peers in zip(table.busy, peer_slowdowns, strict=True)],
-        offer.range_mhz,
-        profile_of(settings, offer.nominal_mhz),
+        [busy * by_peers for busy, by_peers in zip(timetable.busy, peer_slowdowns, strict=True)],
+        available.range_mhz,
+        profile_of(settings, available.nominal_mhz),
         boost=settings.boost,
         tolerance=settings.tolerance,
         step_s=lambda clocks: step_end(

@@ -77,16 +77,16 @@ def memory_of(
 ) -> dict[str, WorkerMemory]:
     """Count the bytes of each member, by worker id; activations only if `ops` has each one's passes in a step."""
     layout = plan.shard_layout(footprint.profile.unit_elements, config.parallelism.zero_layout)
-    held = Counter[int]()
-    in_master = Counter[int]()  # the only member of a bucket computes with its master weights
+    held_elements = Counter[int]()
+    aliased_elements = Counter[int]()  # the only member of a bucket computes with its master weights
     for bucket in plan.buckets:
         elements = sum(footprint.profile.unit_elements[unit] for unit in bucket.units)
-        held.update(dict.fromkeys(bucket.members, elements))
+        held_elements.update(dict.fromkeys(bucket.members, elements))
         if len(bucket.members) == 1 and config.training.precision is Precision.FP32:
-            in_master[bucket.members[0]] += elements
-    copied = Counter[int]()
+            aliased_elements[bucket.members[0]] += elements
+    snapshot_elements = Counter[int]()
     for shard, members in enumerate(plan.holders(config.snapshot.copies)):
-        copied.update(dict.fromkeys(members, layout.size(shard)))
+        snapshot_elements.update(dict.fromkeys(members, layout.size(shard)))
     sum_bytes = FLOAT_BYTES if config.training.numerics is Numerics.FAST else EXACT_SUM_BYTES
     saves_meanwhile = 0 < config.checkpoint.every_steps < config.training.steps
     recomputes = config.training.activation_checkpointing
@@ -96,10 +96,10 @@ def memory_of(
         buffers = sum(footprint.layers[layer].buffers for layer in layers)
         passes = _peak_of_passes(footprint.layers, ops[member] if ops else (), recomputes)
         workers[plan.worker_ids[member]] = WorkerMemory(
-            weights=(held[member] - in_master[member]) * weight_bytes(config) + buffers,
-            sums=held[member] * sum_bytes,
+            weights=(held_elements[member] - aliased_elements[member]) * weight_bytes(config) + buffers,
+            sums=held_elements[member] * sum_bytes,
             shard=2 * shard_size * footprint.state_bytes,  # the committed version and the next
-            snapshots=copied[member] * _snapshot_bytes(config, footprint),
+            snapshots=snapshot_elements[member] * _snapshot_bytes(config, footprint),
             passes=max(passes, shard_size * FLOAT_BYTES),  # the reduced gradient follows them
             checkpoint=shard_size * footprint.state_bytes if saves_meanwhile else 0,
         )
@@ -121,27 +121,27 @@ def peak_of_join(
     staying = [before[worker_id] for worker_id in after.keys() & before.keys()]
     one_version = footprint.state_bytes / _snapshot_bytes(config, footprint)
     both_layouts = sum(memory.shard / 2 + memory.snapshots * one_version for memory in (*staying, *after.values()))
-    settled = sum(memory.shard + memory.snapshots for memory in after.values())
-    return sum(map(sum, after.values())) + max(0, round(both_layouts) - settled)
+    after_join = sum(memory.shard + memory.snapshots for memory in after.values())
+    return sum(map(sum, after.values())) + max(0, round(both_layouts) - after_join)
 
 
 def _peak_of_passes(layers: Sequence[LayerMemory], ops: Sequence[Op], recomputes: bool) -> int:
     """Follow a worker's operations, and return the most that activations and unsummed gradients take at once."""
 
     @cache
-    def bytes_of_leg(start: int, stop: int) -> LayerMemory:
-        leg = layers[start:stop]
+    def bytes_of_segment(start: int, stop: int) -> LayerMemory:
+        segment = layers[start:stop]
         return LayerMemory(
-            saved=sum(layer.output if recomputes else layer.saved for layer in leg),
-            gradients=sum(layer.gradients for layer in leg),
-            scratch=max(layer.scratch + (layer.saved if recomputes else 0) for layer in leg),
+            saved=sum(layer.output if recomputes else layer.saved for layer in segment),
+            gradients=sum(layer.gradients for layer in segment),
+            scratch=max(layer.scratch + (layer.saved if recomputes else 0) for layer in segment),
         )
 
     now = 0
     peak = 0
     for op in ops:
-        leg = bytes_of_leg(op.start, op.stop)
+        segment = bytes_of_segment(op.start, op.stop)
         # Forward (F) saves activations, the inputs' backward (I) adds gradients, and the weights' (W) frees both.
-        now += {"F": leg.saved, "I": leg.gradients, "W": -leg.saved - leg.gradients}[op.kind]
-        peak = max(peak, now + leg.scratch)
+        now += {"F": segment.saved, "I": segment.gradients, "W": -segment.saved - segment.gradients}[op.kind]
+        peak = max(peak, now + segment.scratch)
     return peak

@@ -6,31 +6,31 @@ from functools import lru_cache
 from itertools import pairwise, zip_longest
 
 from elaswave.base.ranges import Ranges, ranges_of
-from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task, by_team, prefix_sums
+from elaswave.engines.pipeline.planner.plan import Plan, Segment, Task, by_team, prefix_sums
 
 # A team is one replica, or several that share their micro-batches stage by stage. A replica that has lost a worker
 # distributes its layers again and gets fewer micro-batches, as in Oobleck (https://arxiv.org/abs/2309.08125), but with
 # cuts that differ per micro-batch.
 
-Groups = tuple[tuple[int, ...], ...]  # per stage its members, or the layers they hold; ascending
+ByStage = tuple[tuple[int, ...], ...]  # per stage its members, or the layers they hold; ascending
 
-CROWDING_MAX = 1.5  # limit for the layers of a member whose replica works alone, relative to its share of a full grid
+OVERLOAD_MAX = 1.5  # limit for the layers of a member whose replica works alone, relative to its share of a full grid
 
 
-def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
+def one_team(ranks: Sequence[int], num_stages: int) -> tuple[ByStage, ...]:
     """Return the grouping in which all members form one team: a tuple of the members of each stage, by rank."""
     return (tuple(tuple(i for i, rank in enumerate(ranks) if rank % num_stages == s) for s in range(num_stages)),)
 
 
-def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
+def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[ByStage, ...]:
     """Return a team for each replica of `num_stages` consecutive ranks.
 
     A team whose members would have too many layers joins another.
     """
-    return _merge_crowded([_as_team(replica, num_stages) for replica in _replicas(ranks, num_stages)])
+    return _merge_overloaded([_as_team(replica, num_stages) for replica in _replicas(ranks, num_stages)])
 
 
-def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
+def regrouped_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[ByStage, ...], ...]:
     """Return two ways to regroup the workers into pipelines after failures, by moving them between replicas.
 
     The first has as many complete replicas as possible, and the second has replicas of equal size.
@@ -40,9 +40,9 @@ def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, 
     num_teams = len(complete_sizes)
     equal_sizes = [len(ranks) // num_teams + (i < len(ranks) % num_teams) for i in range(num_teams)]
 
-    def teams_of(sizes: Sequence[int]) -> tuple[Groups, ...]:
-        replicas = _after_lending(_replicas(ranks, num_stages), num_stages, sizes)
-        return _merge_crowded([_as_team(replica, num_stages) for replica in replicas])
+    def teams_of(sizes: Sequence[int]) -> tuple[ByStage, ...]:
+        replicas = _move_between_replicas(_replicas(ranks, num_stages), num_stages, sizes)
+        return _merge_overloaded([_as_team(replica, num_stages) for replica in replicas])
 
     return teams_of(complete_sizes), teams_of(equal_sizes)
 
@@ -55,50 +55,52 @@ def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
     return list(replicas.values())
 
 
-def _after_lending(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
+def _move_between_replicas(
+    replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]
+) -> list[dict[int, int]]:
     """Move members from replicas that are too large to the others, and return the replicas that aren't empty.
 
     The largest replica gets the first and largest of the `sizes`, and so on.
     """
     largest_first = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
     wanted_sizes = dict(zip_longest(largest_first, sizes, fillvalue=0))
-    lent: list[tuple[int, int]] = []
+    moving: list[tuple[int, int]] = []
     for i in sorted(wanted_sizes, key=lambda i: wanted_sizes[i]):
         while len(replicas[i]) > wanted_sizes[i]:
-            lent.append(replicas[i].popitem())
+            moving.append(replicas[i].popitem())
     for i in largest_first:
         while len(replicas[i]) < wanted_sizes[i]:
             empty_stages = [stage for stage in range(num_stages) if stage not in replicas[i]]
-            fitting = [position for position, (stage, _) in enumerate(lent) if stage in empty_stages]
-            stage, member = lent.pop(fitting[0] if fitting else 0)
+            fitting = [position for position, (stage, _) in enumerate(moving) if stage in empty_stages]
+            stage, member = moving.pop(fitting[0] if fitting else 0)
             replicas[i][stage if stage in empty_stages else empty_stages[0]] = member
     return [replica for replica in replicas if replica]
 
 
-def _as_team(replica: Mapping[int, int], num_stages: int) -> Groups:
+def _as_team(replica: Mapping[int, int], num_stages: int) -> ByStage:
     """Turn a replica's {stage: member} into a tuple of each stage's members; a stage may have none."""
     return tuple((replica[stage],) if stage in replica else () for stage in range(num_stages))
 
 
-def _merge_crowded(teams: list[Groups]) -> tuple[Groups, ...]:
+def _merge_overloaded(teams: list[ByStage]) -> tuple[ByStage, ...]:
     """Merge teams whose members would have too many layers, each with the partner that gives the lowest crowding."""
     while len(teams) > 1:
-        most_crowded = max(range(len(teams)), key=lambda i: crowding(teams[i]))
-        if crowding(teams[most_crowded]) <= CROWDING_MAX:
+        most_overloaded = max(range(len(teams)), key=lambda i: overload(teams[i]))
+        if overload(teams[most_overloaded]) <= OVERLOAD_MAX:
             break
-        merged = {i: _merge(teams[most_crowded], teams[i]) for i in range(len(teams)) if i != most_crowded}
-        partner = min(merged, key=lambda i: crowding(merged[i]))
-        teams[min(most_crowded, partner)] = merged[partner]
-        del teams[max(most_crowded, partner)]
+        merged = {i: _merge(teams[most_overloaded], teams[i]) for i in range(len(teams)) if i != most_overloaded}
+        partner = min(merged, key=lambda i: overload(merged[i]))
+        teams[min(most_overloaded, partner)] = merged[partner]
+        del teams[max(most_overloaded, partner)]
     return tuple(teams)
 
 
-def _merge(team: Groups, other: Groups) -> Groups:
+def _merge(team: ByStage, other: ByStage) -> ByStage:
     """Join two teams of workers stage by stage."""
     return tuple(tuple(sorted(a + b)) for a, b in zip(team, other, strict=True))
 
 
-def crowding(team: Groups) -> float:
+def overload(team: ByStage) -> float:
     """Return how many times more layers a team's busiest member has than it would if no worker were missing.
 
     This assumes that stages get layers in proportion to their members.
@@ -106,28 +108,28 @@ def crowding(team: Groups) -> float:
     return len(team) * max(map(len, team)) / team_size(team)
 
 
-def team_size(team: Groups) -> int:
+def team_size(team: ByStage) -> int:
     return sum(map(len, team))
 
 
-def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ...]:
+def team_shares(num_micro_batches: int, times_per_micro_batch: Sequence[float]) -> tuple[int, ...]:
     """Return each team's number of micro-batches, so that the last team finishes as early as possible.
 
-    `paces` has each team's time per micro-batch.
+    `times_per_micro_batch` has each team's time per micro-batch.
 
     On ties, lower indices come first.
     """
-    shares = [0] * len(paces)
-    queue = [(pace, team) for team, pace in enumerate(paces)]
+    shares = [0] * len(times_per_micro_batch)
+    queue = [(micro_batch_time, team) for team, micro_batch_time in enumerate(times_per_micro_batch)]
     heapq.heapify(queue)
     for _ in range(num_micro_batches):
         team = queue[0][1]
         shares[team] += 1
-        heapq.heapreplace(queue, (paces[team] * (shares[team] + 1), team))
+        heapq.heapreplace(queue, (times_per_micro_batch[team] * (shares[team] + 1), team))
     return tuple(shares)
 
 
-def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
+def assign_to_teams(works: Sequence[float], shares: Sequence[int]) -> list[int]:
     """Return a team for each micro-batch, given its `works`: the team with the least work so far for its share.
 
     On ties, lower indices come first.
@@ -144,10 +146,10 @@ def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
     return chosen
 
 
-def deal_ids(shares: Sequence[int]) -> list[list[int]]:
+def micro_batches_by_team(shares: Sequence[int]) -> list[list[int]]:
     """Return the ids of each team's micro-batches, assuming that all are equal work."""
     ids: list[list[int]] = [[] for _ in shares]
-    for micro_batch, team in enumerate(deal([1.0] * sum(shares), shares)):
+    for micro_batch, team in enumerate(assign_to_teams([1.0] * sum(shares), shares)):
         ids[team].append(micro_batch)
     return ids
 
@@ -172,7 +174,7 @@ def route(
     return assign(rows, stages, costs, speeds)
 
 
-def retask(
+def remaining_tasks(
     plan: Plan, missing: Mapping[int, Collection[int]], costs: Sequence[float], speeds: Sequence[float] | None = None
 ) -> tuple[Task, ...]:
     """Return the tasks that finish an interrupted step; `missing` has the layers without gradients, by micro-batch.
@@ -191,7 +193,7 @@ def retask(
             raise ValueError(f"micro-batch {micro_batch}, layers {ranges}: not in a plan of {num_layers} layers")
         missing_ranges[micro_batch] = ranges
     works = [sum(pass_costs(0, num_layers, ranges, cost_below)) for ranges in missing_ranges.values()]
-    teams = deal(works, [len(team_paths) for team_paths in paths])
+    teams = assign_to_teams(works, [len(team_paths) for team_paths in paths])
     rows: list[list[tuple[int, StagePath, Ranges]]] = [[] for _ in plan.teams]
     for (micro_batch, ranges), team in zip(missing_ranges.items(), teams, strict=True):
         rows[team].append((micro_batch, paths[team][len(rows[team]) % len(paths[team])], ranges))
@@ -204,7 +206,10 @@ def _paths_by_team(plan: Plan) -> list[list[StagePath]]:
     """Return, per team, the path through the stages of each of its micro-batches in a plan."""
     stage_of = plan.stage_of()
     return [
-        [tuple((stage_of[leg.member], leg.start, leg.stop) for leg in task.legs) for task in team_tasks]
+        [
+            tuple((stage_of[segment.member], segment.start, segment.stop) for segment in task.segments)
+            for task in team_tasks
+        ]
         for team_tasks in by_team(plan.tasks, len(plan.teams), plan.team_of())
     ]
 
@@ -214,16 +219,16 @@ def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
 
     Empty chunks are skipped, and adjacent chunks of one stage are merged.
     """
-    legs: list[tuple[int, int, int]] = []
+    segments: list[tuple[int, int, int]] = []
     for chunk, (start, stop) in enumerate(pairwise(bounds)):
         stage = chunk % num_stages
         if start == stop:
             continue
-        if legs and legs[-1][0] == stage:
-            legs[-1] = (stage, legs[-1][1], stop)
+        if segments and segments[-1][0] == stage:
+            segments[-1] = (stage, segments[-1][1], stop)
         else:
-            legs.append((stage, start, stop))
-    return tuple(legs)
+            segments.append((stage, start, stop))
+    return tuple(segments)
 
 
 def pass_costs(start: int, stop: int, missing: Ranges, cost_below: Sequence[float]) -> tuple[float, float, float]:
@@ -248,12 +253,12 @@ def assign(
     speed = {member: speeds[member] if speeds else 1.0 for members in stages for member in members}
     queues = [_StageQueue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
     is_single_pipeline = all(len(members) < 2 for members in stages)
-    legs_by_path: dict[StagePath, tuple[Leg, ...]] = {}
+    segments_by_path: dict[StagePath, tuple[Segment, ...]] = {}
     work_by_row: dict[tuple[StagePath, Ranges], dict[int, float]] = {}
     tasks = []
     for micro_batch, path, missing in rows:
-        legs = legs_by_path.get(path) if is_single_pipeline else None
-        if legs is None:
+        segments = segments_by_path.get(path) if is_single_pipeline else None
+        if segments is None:
             work = work_by_row.get((path, missing))
             if work is None:
                 work = work_by_row[path, missing] = _work_by_stage(path, missing, cost_below)
@@ -263,9 +268,9 @@ def assign(
                     why = "but no member to compute them"
                     raise ValueError(f"stage {stage} has layers of micro-batch {micro_batch}, {why}")
                 chosen[stage] = queues[stage].take(stage_work)
-            legs = tuple(_leg(chosen[stage], start, stop) for stage, start, stop in path)
-            legs_by_path[path] = legs
-        tasks.append(Task(micro_batch=micro_batch, legs=legs, missing=missing))
+            segments = tuple(_segment(chosen[stage], start, stop) for stage, start, stop in path)
+            segments_by_path[path] = segments
+        tasks.append(Task(micro_batch=micro_batch, segments=segments, missing=missing))
     return tuple(tasks)
 
 
@@ -292,9 +297,9 @@ class _StageQueue:
 
 
 @lru_cache(maxsize=1 << 16)
-def _leg(member: int, start: int, stop: int) -> Leg:
-    """Return a cached `Leg`, so that equal legs are one object: a large plan has few different ones."""
-    return Leg(member=member, start=start, stop=stop)
+def _segment(member: int, start: int, stop: int) -> Segment:
+    """Return a cached `Segment`, so that equal segments are one object: a large plan has few different ones."""
+    return Segment(member=member, start=start, stop=stop)
 
 
 def _work_by_stage(path: StagePath, missing: Ranges, cost_below: Sequence[float]) -> dict[int, float]:

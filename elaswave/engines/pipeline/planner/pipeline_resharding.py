@@ -12,7 +12,7 @@ import numpy as np
 
 from elaswave.config import Parallelism, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.planner.microbatch_resharding import Groups, route
+from elaswave.engines.pipeline.planner.microbatch_resharding import ByStage, route
 from elaswave.engines.pipeline.planner.plan import PASSES, prefix_sums, sorted_positions
 from elaswave.engines.pipeline.planner.timetable import end_of
 from elaswave.errors import ConfigError
@@ -64,7 +64,7 @@ class CutKind(IntEnum):
     """The ways in which a team can cut its layers into stages."""
 
     WHOLE = 0  # whole layers, in proportion to the members of each stage
-    EARLY = 1  # the same, but allowing for the time in which the pipeline fills and drains
+    BUBBLE_AWARE = 1  # the same, but allowing for the time in which the pipeline fills and drains
     FLUID = 2  # fractions of layers: cuts differ per micro-batch
 
 
@@ -92,12 +92,16 @@ def cuts_of(
     delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
     limit = memory_limit.limit_bytes / parallel.virtual_stages
     bounds = cut(
-        costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
+        costs,
+        chunks,
+        memory=memory_limit.layer_bytes,
+        limit=limit,
+        delays=delays if kind is CutKind.BUBBLE_AWARE else (),
     )
     return (bounds,) * count
 
 
-def layers_held_by_stages(cuts: Cuts, num_stages: int) -> Groups:
+def layers_held_by_stages(cuts: Cuts, num_stages: int) -> ByStage:
     """Return the layers that each stage must hold: all that it computes in any of these cuts."""
     layers_by_stage: list[set[int]] = [set() for _ in range(num_stages)]
     for bounds in set(cuts):

@@ -14,7 +14,7 @@ PASSES = 3  # number of passes; each is assumed to cost the same
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Leg:
+class Segment:
     """A run of layers that one worker computes for a micro-batch."""
 
     member: int
@@ -27,7 +27,9 @@ class Task:
     """A micro-batch to be computed in an attempt."""
 
     micro_batch: int
-    legs: tuple[Leg, ...]  # in order of layers, together exactly [0, L); adjacent legs have different members
+    segments: tuple[
+        Segment, ...
+    ]  # in order of layers, together exactly [0, L); adjacent segments have different members
     missing: tuple[tuple[int, int], ...]  # ascending ranges (start, stop) of the layers whose gradient is needed
 
 
@@ -47,7 +49,7 @@ class Plan:
     worker_ids: tuple[str, ...]  # in order of rank; a member's index here identifies it in the plan
     domains: tuple[str, ...]
     stages: tuple[tuple[int, ...], ...]  # members of each, ascending; () for a stage without members
-    teams: tuple[tuple[int, ...], ...]  # members of each; a team computes all legs of its micro-batches
+    teams: tuple[tuple[int, ...], ...]  # members of each; a team computes all segments of its micro-batches
     layers: tuple[tuple[int, ...], ...]  # per member, ascending: all that its stage of its team computes
     buckets: tuple[Bucket, ...]  # every unit is in exactly one
     tasks: tuple[Task, ...]  # of a whole step, by id of micro-batch
@@ -89,11 +91,15 @@ class Plan:
     @property
     def has_transfers(self) -> bool:
         """Whether some micro-batch is computed by more than one worker, so that activations are sent."""
-        return any(len(task.legs) > 1 for task in self.tasks)
+        return any(len(task.segments) > 1 for task in self.tasks)
 
     def routes(self) -> set[tuple[int, int]]:
         """Return the pairs of members of which the first sends activations to the second."""
-        return {(leg.member, next_leg.member) for task in self.tasks for leg, next_leg in pairwise(task.legs)}
+        return {
+            (segment.member, next_segment.member)
+            for task in self.tasks
+            for segment, next_segment in pairwise(task.segments)
+        }
 
     def index_of(self, worker_id: str) -> int:
         return self.worker_ids.index(worker_id)
@@ -103,7 +109,7 @@ def by_team(tasks: Sequence[Task], teams: int, team_of: Mapping[int, int]) -> li
     """Group tasks by the team that computes them; `teams` is their number, and `team_of` has each member's team."""
     tasks_by_team: list[list[Task]] = [[] for _ in range(teams)]
     for task in tasks:
-        tasks_by_team[team_of[task.legs[0].member]].append(task)
+        tasks_by_team[team_of[task.segments[0].member]].append(task)
     return tasks_by_team
 
 
@@ -114,10 +120,10 @@ EMPTY_PLAN = Plan(
 
 
 def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int, ...], ...]:
-    """Return, per member, the ids of the micro-batches of which it computes any leg, in the order of `tasks`."""
+    """Return, per member, the ids of the micro-batches of which it computes any segment, in the order of `tasks`."""
     ids: list[list[int]] = [[] for _ in range(num_members)]
     for task in tasks:
-        for member in sorted({leg.member for leg in task.legs}):
+        for member in sorted({segment.member for segment in task.segments}):
             ids[member].append(task.micro_batch)
     return tuple(map(tuple, ids))
 

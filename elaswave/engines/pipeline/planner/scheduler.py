@@ -12,7 +12,7 @@ from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
 from elaswave.engines.pipeline.planner import microbatch_resharding
-from elaswave.engines.pipeline.planner.microbatch_resharding import Groups, assign, pass_costs
+from elaswave.engines.pipeline.planner.microbatch_resharding import ByStage, assign, pass_costs
 from elaswave.engines.pipeline.planner.pipeline_resharding import (
     NO_MEMORY_LIMIT,
     CutKind,
@@ -23,10 +23,10 @@ from elaswave.engines.pipeline.planner.pipeline_resharding import (
     memory_limit_of,
 )
 from elaswave.engines.pipeline.planner.plan import Plan, Task, buckets, by_team, prefix_sums
-from elaswave.engines.pipeline.planner.timetable import step_time_function, timetable
+from elaswave.engines.pipeline.planner.timetable import make_timetable, step_time_function
 from elaswave.errors import ConfigError
 
-LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
+SEGMENTS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
 WORTH_MOVING = 0.995  # workers move to another replica only if the step then takes less than this share of its duration
 EXCHANGES_MAX = 2  # how many single micro-batches move from the last team to the first one
 TEAMS_SHOWN_MAX = 8  # in the reason of a plan
@@ -37,8 +37,8 @@ VARIANTS_SHOWN_MAX = 3
 class Division:
     """The tasks of a step, and the members that compute them; `layers` are per team and stage."""
 
-    teams: tuple[Groups, ...]
-    layers: tuple[Groups, ...]
+    teams: tuple[ByStage, ...]
+    layers: tuple[ByStage, ...]
     tasks: tuple[Task, ...]
     speeds: tuple[float, ...] = ()  # see `Plan.speeds`
 
@@ -55,16 +55,16 @@ def divide(
     if not parallel.fluid:
         return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
 
-    def best_cut(team: Groups, count: int) -> tuple[float, CutKind]:
+    def best_cut(team: ByStage, count: int) -> tuple[float, CutKind]:
         return fastest_cut_kind(
             tuple(len(members) for members in team if members), count, parallel, costs, memory_limit
         )
 
-    is_too_large = num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX
+    is_too_large = num_micro_batches * parallel.stages > SEGMENTS_SIMULATED_MAX
     # Each grouping into teams wins only if its time is below the best one so far times its factor.
     candidates = [
         (microbatch_resharding.replica_teams(ranks, parallel.stages), 1.0),
-        *((teams, WORTH_MOVING) for teams in microbatch_resharding.lending_teams(ranks, parallel.stages)),
+        *((teams, WORTH_MOVING) for teams in microbatch_resharding.regrouped_teams(ranks, parallel.stages)),
         (single_team, 1.0),
     ]
     chosen = None
@@ -72,7 +72,7 @@ def divide(
     for teams, share_to_beat in candidates:
         if teams == single_team and is_too_large and chosen is not None:
             continue
-        shares, end = _shares(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
+        shares, end = _share_micro_batches(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
         if end < best_end * share_to_beat:
             chosen = (teams, shares)
             best_end = end
@@ -83,8 +83,8 @@ def divide(
     return _make_division(parallel, costs, teams, shares, kinds, memory_limit)
 
 
-def _shares(
-    teams: Sequence[Groups], num_micro_batches: int, end_of_team: Callable[[Groups, int], float]
+def _share_micro_batches(
+    teams: Sequence[ByStage], num_micro_batches: int, end_of_team: Callable[[ByStage, int], float]
 ) -> tuple[tuple[int, ...], float]:
     """Share the micro-batches between teams; return each team's number, and the time when the last finishes.
 
@@ -112,7 +112,7 @@ def _shares(
 def _make_division(
     parallel: Parallelism,
     costs: tuple[float, ...],
-    teams: tuple[Groups, ...],
+    teams: tuple[ByStage, ...],
     shares: Sequence[int],
     kinds: Sequence[CutKind],
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
@@ -125,8 +125,8 @@ def _make_division(
     """
     all_layers = ((0, len(costs)),)
     tasks = list[Task]()
-    layers = list[Groups]()
-    for team, ids, kind in zip(teams, microbatch_resharding.deal_ids(shares), kinds, strict=True):
+    layers = list[ByStage]()
+    for team, ids, kind in zip(teams, microbatch_resharding.micro_batches_by_team(shares), kinds, strict=True):
         capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
         cuts = cuts_of(capacities, len(ids), parallel, costs, kind, memory_limit)
         layers.append(layers_held_by_stages(cuts, len(team)))
@@ -139,7 +139,7 @@ def _make_division(
 # A slow member has less capacity: either its stage gets fewer layers, or it gets fewer micro-batches of its stage.
 # Each step is simulated to find out which is better, and how to cut the layers.
 
-UNEVEN_LEGS_SIMULATED_MAX = 2048  # larger steps are compared by the work of the busiest member
+UNEVEN_SEGMENTS_SIMULATED_MAX = 2048  # larger steps are compared by the work of the busiest member
 
 
 def divide_unevenly(
@@ -178,13 +178,17 @@ def divide_unevenly(
     return min((replace(division, speeds=order) for division in candidates for order in orders), key=step_end)
 
 
-def _uneven_shares(teams: Sequence[Groups], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
+def _uneven_shares(teams: Sequence[ByStage], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
     """Return the ways to try for sharing the micro-batches between teams with members of different speeds.
 
     One goes by the members' speeds, and one by their squares, as a straggler also widens pipeline bubbles.
     """
-    paces = ([1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2))
-    return sorted({microbatch_resharding.team_shares(num_micro_batches, team_paces) for team_paces in paces})
+    times_per_micro_batch = (
+        [1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2)
+    )
+    return sorted(
+        {microbatch_resharding.team_shares(num_micro_batches, team_times) for team_times in times_per_micro_batch}
+    )
 
 
 def _gives_layers_to_all(division: Division) -> bool:
@@ -203,7 +207,7 @@ def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdow
 def _step_end(
     parallel: Parallelism,
     costs: Sequence[float],
-    teams: Sequence[Groups],
+    teams: Sequence[ByStage],
     tasks: Sequence[Task],
     planned_speeds: Sequence[float],
     speeds: Sequence[float],
@@ -213,16 +217,16 @@ def _step_end(
 
     Operations are ordered for the `planned_speeds`, and computed at `speeds`.
     """
-    if sum(len(task.legs) for task in tasks) > UNEVEN_LEGS_SIMULATED_MAX:
+    if sum(len(task.segments) for task in tasks) > UNEVEN_SEGMENTS_SIMULATED_MAX:
         return _work_of_busiest(tasks, costs, speeds)
     team_of = {member: number for number, team in enumerate(teams) for stage in team for member in stage}
     slowdowns = [1 / speed for speed in speeds]
     ends = [0.0]
     for stages, team_tasks in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
-        table = timetable(
+        timetable = make_timetable(
             team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages, planned_speeds
         )
-        ends.append(step_time_function(table, team_tasks, costs, message)(slowdowns))
+        ends.append(step_time_function(timetable, team_tasks, costs, message)(slowdowns))
     return max(ends)
 
 
@@ -231,8 +235,8 @@ def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequ
     cost_below = prefix_sums(costs)
     loads = [0.0] * len(speeds)
     for task in tasks:
-        for leg in task.legs:
-            loads[leg.member] += sum(pass_costs(leg.start, leg.stop, task.missing, cost_below))
+        for segment in task.segments:
+            loads[segment.member] += sum(pass_costs(segment.start, segment.stop, task.missing, cost_below))
     return max(load / speed for load, speed in zip(loads, speeds, strict=True))
 
 
@@ -323,7 +327,7 @@ def describe_changes(previous: View | None, view: View) -> str:
     return f"{', '.join(changes) or 'same members'}: "
 
 
-def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
+def _describe_work(division: Division, stages: ByStage, layers: Sequence[tuple[int, ...]]) -> str:
     """Say how workers, layers and micro-batches are divided among the stages, for a plan's reason."""
     num_tasks = len(division.tasks)
     counts = _micro_batch_counts(division.tasks, len(layers))
@@ -357,12 +361,12 @@ def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
 def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
     """Return the number of micro-batches of each member.
 
-    Tasks that share their legs are counted together, as a large plan has few different ones.
+    Tasks that share their segments are counted together, as a large plan has few different ones.
     """
     counts = [0] * num_members
-    legs_by_identity = {id(task.legs): task.legs for task in tasks}
-    for identity, count in Counter(id(task.legs) for task in tasks).items():
-        for member in {leg.member for leg in legs_by_identity[identity]}:
+    segments_by_identity = {id(task.segments): task.segments for task in tasks}
+    for identity, count in Counter(id(task.segments) for task in tasks).items():
+        for member in {segment.member for segment in segments_by_identity[identity]}:
             counts[member] += count
     return counts
 

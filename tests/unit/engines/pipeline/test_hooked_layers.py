@@ -126,7 +126,7 @@ def trained(layers: Sequence[nn.Module | LayerSpec], x: torch.Tensor) -> tuple[l
         constant = lambda optimizer: torch.optim.lr_scheduler.ConstantLR(optimizer, factor=1.0)  # noqa: E731
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=RATE), model, schedule=constant)
         run_attempts(job, model, optimizer)
-        table = model.stage.layers.table
+        table = model.stage.layers.parameter_table
         order = dict.fromkeys(index for number in range(table.num_layers) for _, index in table.of_layer(number))
         return first, [model.stage.weights.parameter(index).clone() for index in order]
 

@@ -84,9 +84,11 @@ def local_shards(*, whole: bool = True) -> LocalShards:
         layout = {"layout_epoch": 7, "num_shards": 2}
         return tuple(ShardOffer(**layout, shard=shard, version=version, owner=shard == 1) for shard, version in found)
 
-    pool: Any = SimpleNamespace(copies={0: States(v4=shard(0))}, offers=offers)
+    snapshots: Any = SimpleNamespace(copies={0: States(v4=shard(0))}, offers=offers)
     optimizer: Any = States(v4=shard(1), v3=shard(1, 0.5))
-    return LocalShards(layout_number=7, index=1, layout=LAYOUT, optimizer=optimizer, pool=pool, is_proved=whole)
+    return LocalShards(
+        layout_number=7, index=1, layout=LAYOUT, optimizer=optimizer, snapshots=snapshots, is_verified=whole
+    )
 
 
 def test_a_whole_layout_offers_its_shard_at_every_version_and_its_copies():

@@ -56,7 +56,7 @@ class Held:
         self.optimizer = SimpleNamespace(
             adopt=lambda version, scalars: log.append(f"adopt {version} {scalars}"), state=lambda: "state"
         )
-        self.pool = SimpleNamespace(start_state=lambda state, skipped: log.append(f"copy {state}"))
+        self.snapshots = SimpleNamespace(start_state=lambda state, skipped: log.append(f"copy {state}"))
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
         return [self.memory.zero_]

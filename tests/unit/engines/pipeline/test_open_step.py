@@ -4,7 +4,7 @@ from support.planning import config_of, plan_of
 
 from elaswave.base.clock import SystemClock
 from elaswave.engines.pipeline.engine import OpenStep, operations_of
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Task
 
 COSTS = (1.0,) * 4
@@ -20,25 +20,25 @@ def step_of(member: int, tasks: tuple[Task, ...] = PLAN.tasks) -> OpenStep:
 
 def test_a_member_has_the_micro_batches_of_which_it_computes_some_part():
     assert [step_of(member).micro_batches for member in range(4)] == [(0, 2), (0, 2), (1, 3), (1, 3)]
-    rest = retask(PLAN, {3: [2]}, COSTS)
+    rest = remaining_tasks(PLAN, {3: [2]}, COSTS)
     assert [step_of(member, rest).micro_batches for member in range(4)] == [(3,), (3,), (), ()]
 
 
 def test_the_operations_are_those_of_the_tasks():
     for member in range(4):
         step = step_of(member)
-        forwards = sorted(op.micro_batch for op in step.agenda.operations if op.kind == "F")
+        forwards = sorted(op.micro_batch for op in step.local_schedule.operations if op.kind == "F")
         assert tuple(forwards) == step.micro_batches
     assert operations_of(PLAN, (), 0, PARALLEL, COSTS) == ()
 
 
 def test_operations_are_made_again_only_for_other_tasks():
     step = step_of(0)
-    before = step.agenda.operations
+    before = step.local_schedule.operations
     step.set_tasks(PLAN, PLAN.tasks, 0, PARALLEL, COSTS)
-    assert step.agenda.operations is before
-    step.set_tasks(PLAN, retask(PLAN, {3: [2]}, COSTS), 0, PARALLEL, COSTS)
-    assert step.agenda.operations is not before
+    assert step.local_schedule.operations is before
+    step.set_tasks(PLAN, remaining_tasks(PLAN, {3: [2]}, COSTS), 0, PARALLEL, COSTS)
+    assert step.local_schedule.operations is not before
 
 
 def test_all_that_lost_members_were_to_compute_counts_as_begun():

@@ -19,7 +19,7 @@ from elaswave.engines.pipeline.execution.parameter_table import Buckets
 from elaswave.engines.pipeline.migration import send_sums_to_owners
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.engines.pipeline.remaining_work import ComputedWork, Salvage, salvage
+from elaswave.engines.pipeline.remaining_work import ComputedWork, RemainingWork, find_remaining_work
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales
@@ -46,10 +46,10 @@ def plan_from(
     *,
     scales: Scales = FIRST,
     had_damaged_weights: bool = False,
-) -> Salvage:
+) -> RemainingWork:
     """What is left to do, seen from one member."""
     plan = plan or plan_for(len(members))
-    return salvage(
+    return find_remaining_work(
         plan, me, members, VERSION, costs=costs, speeds=None, had_damaged_weights=had_damaged_weights, scales=scales
     )
 
@@ -58,7 +58,7 @@ def plan_for(members: int, stages: int = 1, micro_batches: int = 4) -> Plan:
     return make_plan(config_of(micro_batches, stages=stages), None, view_of(range(members)), model_of(COSTS))
 
 
-def wanted(left: Salvage) -> dict[int, list[int]]:
+def wanted(left: RemainingWork) -> dict[int, list[int]]:
     return {task.micro_batch: [n for a, b in task.missing for n in range(a, b)] for task in left.tasks}
 
 
@@ -152,10 +152,10 @@ def test_a_step_that_is_rolled_back_is_lost_with_all_work_on_the_next():
 
 def test_what_is_left_is_shared_by_costs_and_speeds():
     def members(kept, speeds):
-        left = salvage(
+        left = find_remaining_work(
             plan_for(2), 0, [done(kept), done({})], VERSION, costs=COSTS, speeds=speeds, had_damaged_weights=False
         )
-        return [task.legs[0].member for task in left.tasks]
+        return [task.segments[0].member for task in left.tasks]
 
     assert members({0: range(LAYERS)}, [1.0, 0.1]) == [0, 0, 0]
     assert members({0: [0, 1, 2], 1: [0, 1, 3], 3: range(LAYERS)}, None) == [0, 1, 1]
@@ -183,14 +183,18 @@ def test_scales_are_those_of_the_restored_step_where_nobody_has_newer_ones():
 
 def test_sums_set_aside_are_added_up_at_the_new_owners():
     layers = layers_of()
-    sizes, bounds, everything = layers.table.unit_sizes(), layers.table.unit_bounds, units_of(layers, range(5))
+    sizes, bounds, everything = (
+        layers.parameter_table.unit_sizes(),
+        layers.parameter_table.unit_bounds,
+        units_of(layers, range(5)),
+    )
     network = FakeNetwork(["w0", "w1", "w2"])
     layout = cut(sizes, 3, chunk=4, buckets=[(everything[:3], (0, 1)), (everything[3:], (1, 2))])
     has = {"w0": [0, 3], "w1": [3, 5], "w2": []}
     expected: Sums = {unit: torch.zeros(size, dtype=torch.int64) for unit, size in enumerate(sizes)}
     arriving = []
     for index, units in enumerate(has.values()):
-        gradients = StageGradients(Buckets(layers.table, ()), Accumulator)
+        gradients = StageGradients(Buckets(layers.parameter_table, ()), Accumulator)
         for unit in units:
             part = torch.arange(sizes[unit]) * (index + 2) + unit
             gradients.set_aside[unit] = part

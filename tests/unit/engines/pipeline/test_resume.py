@@ -32,13 +32,13 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
         open_step=OpenStep(SystemClock()),
         measured=[],
     )
-    meter = SimpleNamespace(begin=lambda *, is_whole_step: job.measured.append(is_whole_step))
-    job.stage = SimpleNamespace(gradients=sums, bind=lambda: job.bound.append(job.step), meter=meter)
+    timer = SimpleNamespace(begin=lambda *, is_whole_step: job.measured.append(is_whole_step))
+    job.stage = SimpleNamespace(gradients=sums, bind=lambda: job.bound.append(job.step), timer=timer)
     job.open_step.begin(job.stage)
     job.set_tasks = job.tasks_set.append
     job.member = job
     job.set_step = lambda step: setattr(job, "step", step)
-    job.closing_step = SimpleNamespace(result=lambda version, digest: (version, digest))
+    job.step_phases = SimpleNamespace(result=lambda version, digest: (version, digest))
     return job
 
 
@@ -58,14 +58,16 @@ def resume(job: Any, version: int, *, discards_sums: bool = False, source: Any =
         weight_digests=(),
         source=source,
         migration=object(),
-        salvage=SimpleNamespace(discards_sums=discards_sums, tasks=("some",), computed_passes="all", scales="newest"),
+        remaining_work=SimpleNamespace(
+            discards_sums=discards_sums, tasks=("some",), computed_passes="all", scales="newest"
+        ),
     )
     engine.resume(job, restored)
     return restored
 
 
 def layout(*, whole: bool) -> Any:
-    return SimpleNamespace(is_proved=whole)
+    return SimpleNamespace(is_verified=whole)
 
 
 def test_everybody_goes_on_from_what_was_restored():

@@ -19,16 +19,16 @@ class Held:
     """A layout whose digests are told to it."""
 
     def __init__(self, number: int, *, whole: bool = False, copies: int = 0) -> None:
-        self.layout_number, self.is_proved, self.index = number, whole, 0
+        self.layout_number, self.is_verified, self.index = number, whole, 0
         self.digests: dict[int, tuple[int, ...]] = {}
         self._copies = copies
         self.optimizer = SimpleNamespace(commit=Mock())
-        self.pool = SimpleNamespace(stop_transfer=Mock())
+        self.snapshots = SimpleNamespace(stop_transfer=Mock())
 
     def record_digests(self, version: int, digests: Any) -> None:
         self.digests[version] = tuple(digests)
 
-    def damaged_copies(self, version: int) -> list[int]:
+    def damaged_snapshots(self, version: int) -> list[int]:
         return list(range(self._copies))
 
 
@@ -44,7 +44,7 @@ def entered(
 
 
 def vote(digests: tuple[int, ...] = DIGESTS, weights: int = 0, copies: int = 0) -> Vote:
-    found: Any = SimpleNamespace(digests=digests, damaged_weights=weights, damaged_copies=copies)
+    found: Any = SimpleNamespace(digests=digests, damaged_weights=weights, damaged_snapshots=copies)
     return found
 
 
@@ -57,7 +57,7 @@ def test_a_vote_proves_a_layout_whole_once():
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
     state.check_vote(STEP, vote())
-    assert (held.is_proved, moving.is_pending, held.digests[STEP]) == (True, False, DIGESTS)
+    assert (held.is_verified, moving.is_pending, held.digests[STEP]) == (True, False, DIGESTS)
     assert state.arrived_digest == 0
     state.check_vote(STEP, vote((0, 0)))
 
@@ -67,7 +67,7 @@ def test_what_was_not_sent_does_not_make_a_layout_whole():
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
         state.check_vote(STEP, vote((11, 13)))
-    assert (held.is_proved, moving.is_pending) == (False, True)
+    assert (held.is_verified, moving.is_pending) == (False, True)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here:
     assert state.kept_shards() == [third, first]
     state.release()
     assert moving.abandon.called
-    assert [held.pool.stop_transfer.call_count for held in (first, second, third)] == [1, 0, 1]
+    assert [held.snapshots.stop_transfer.call_count for held in (first, second, third)] == [1, 0, 1]
     assert state.commit(STEP + 1, [(1 << 64) - 1, 4], [4, 6]) == combine(((1 << 64) - 1, 4))
     assert state.kept_shards() == [third]
     assert third.optimizer.commit.call_count == 1
@@ -122,4 +122,4 @@ def test_numbers_of_layouts_grow():
 def test_copies_are_looked_at_every_so_many_steps(scrub: int, pending: bool, expected: int):
     state = ShardedState(Snapshot(scrub_steps=scrub))
     entered(state, pending=pending, copies=4)
-    assert state.damaged_copies(STEP) == expected
+    assert state.damaged_snapshots(STEP) == expected

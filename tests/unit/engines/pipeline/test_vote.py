@@ -161,8 +161,8 @@ def vote_of(*parts: dict[str, Any], num_row_words: int = 0) -> Vote:
 
 
 def test_all_learn_of_damage_that_any_member_has_found() -> None:
-    vote = vote_of({"damaged_weights": 2}, {"damaged_weights": 1, "damaged_copies": 5})
-    assert (vote.damaged_weights, vote.damaged_copies) == (3, 5)
+    vote = vote_of({"damaged_weights": 2}, {"damaged_weights": 1, "damaged_snapshots": 5})
+    assert (vote.damaged_weights, vote.damaged_snapshots) == (3, 5)
 
 
 def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, ...] = (0, 1)) -> Any:
@@ -176,7 +176,9 @@ def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, .
     changed = {index: torch.tensor(rows, dtype=torch.bool) for index, rows in changed_rows.items()}
     held_weights = {index: weights[index] for index in held}
     return SimpleNamespace(
-        layers=SimpleNamespace(bias_rates={}, norm_limits=limits, table=SimpleNamespace(parameters=parameters)),
+        layers=SimpleNamespace(
+            bias_rates={}, norm_limits=limits, parameter_table=SimpleNamespace(parameters=parameters)
+        ),
         gradients=SimpleNamespace(renormalized_rows=changed),
         weights=SimpleNamespace(parameter=held_weights.__getitem__, buckets=SimpleNamespace(units=held)),
     )

@@ -59,7 +59,7 @@ def test_whole_cuts_are_those_of_make_plan(grid):
     plan = plan_at_scale(alive_of(ranks), stages, profile, micro_batches, virtual_stages=virtual, use_fluid=False)
     assert [list(members) for members in plan.members] == [[ranks[i] for i in members] for members in expected.stages]
     assert [plan.legs(i) for i in range(micro_batches)] == [
-        tuple((ranks[leg.member], leg.start, leg.stop) for leg in task.legs) for task in expected.tasks
+        tuple((ranks[leg.member], leg.start, leg.stop) for leg in task.segments) for task in expected.tasks
     ]
     assert [
         (units, tuple(sorted(ranks.index(rank) for stage in where for rank in plan.members[stage])))

@@ -111,7 +111,7 @@ def sharded(name: str, ranges) -> ShardedOptimizer:
     return optimizer
 
 
-def advance(optimizer: ShardedOptimizer, first: int, last: int) -> None:
+def apply_update_in_place(optimizer: ShardedOptimizer, first: int, last: int) -> None:
     for step in range(first, last + 1):
         optimizer.step(pick(gradient(step), optimizer.ranges), 0.7)
         optimizer.commit()
@@ -139,7 +139,7 @@ SHARDS = {
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_shards_have_the_bits_of_the_plain_optimizer(name, shard):
     optimizer = sharded(name, SHARDS[shard])
-    advance(optimizer, 1, STEPS)
+    apply_update_in_place(optimizer, 1, STEPS)
     check_equal(name, optimizer)
 
 
@@ -168,7 +168,7 @@ def test_steps_can_be_taken_back_and_repeated(name):
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_new_cut_continues_from_tensors_and_scalars(name, moment):
     whole = sharded(name, ((0, SIZE),))
-    advance(whole, 1, moment)
+    apply_update_in_place(whole, 1, moment)
     old = whole.state()
     scalars = json.loads(json.dumps(dict(old.scalars)))
     for ranges in cut(LAYERS, 3, "interleaved", 64).shards:
@@ -178,7 +178,7 @@ def test_a_new_cut_continues_from_tensors_and_scalars(name, moment):
             tensor.copy_(pick(old.tensors[kind], ranges))
         assert optimizer.committed is None
         optimizer.adopt(moment, scalars)
-        advance(optimizer, moment + 1, STEPS)
+        apply_update_in_place(optimizer, moment + 1, STEPS)
         check_equal(name, optimizer)
 
 
@@ -222,7 +222,7 @@ def test_scalars_are_the_same_on_every_shard():
     optimizers = [sharded("nadam", ranges) for ranges in SHARDS.values()]
     for optimizer in optimizers:
         assert optimizer.state().scalars == {FRESH: True}
-        advance(optimizer, 1, 3)
+        apply_update_in_place(optimizer, 1, 3)
     assert len({json.dumps(dict(optimizer.state().scalars)) for optimizer in optimizers}) == 1
 
 
@@ -272,7 +272,7 @@ def test_runs_are_the_stretches_of_a_shard_in_some_spans(shard):
 def test_the_previous_version_can_be_freed_and_the_bits_stay(name):
     optimizer = sharded(name, SHARDS["odd"])
     for step in range(1, STEPS + 1):
-        advance(optimizer, step, step)
+        apply_update_in_place(optimizer, step, step)
         previous = StorageWeakRef(optimizer.state(step - 1).raw.untyped_storage())
         optimizer.free_before(step - 1)
         assert optimizer.versions == (step, step - 1), "a newer version is never freed"

@@ -13,7 +13,7 @@ from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer, choose, holders
-from elaswave.state.zero.snapshots import Pool, ShardCopy
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 
 LAYOUT = cut([1000, 300, 2], 3, chunk=64)
 SIZE = LAYOUT.num_elements
@@ -43,17 +43,18 @@ class Members:
         """New links and empty pools, as after a change of layout."""
         self.network = FakeNetwork([f"w{i}" for i in range(self.layout.num_shards)])
         table = holders(["one"] * self.layout.num_shards, copies)
-        self.pools = [
-            Pool(group, layout_epoch=4, holders=table, make_copy=self.make_copy) for group in self.network.groups
+        self.all_snapshots = [
+            Snapshots(group, layout_epoch=4, holders=table, make_snapshot=self.make_snapshot)
+            for group in self.network.groups
         ]
 
-    def make_copy(self, shard: int) -> ShardCopy:
+    def make_snapshot(self, shard: int) -> ShardSnapshot:
         ranges = self.layout.ranges(shard)
-        return ShardCopy(ranges, self.rule.schema.kinds, self.rule)
+        return ShardSnapshot(ranges, self.rule.schema.kinds, self.rule)
 
     def start(self) -> None:
-        for pool, optimizer in zip(self.pools, self.optimizers, strict=True):
-            pool.start_state(optimizer.state())
+        for snapshots, optimizer in zip(self.all_snapshots, self.optimizers, strict=True):
+            snapshots.start_state(optimizer.state())
 
     def establish(self) -> None:
         self.start()
@@ -62,12 +63,12 @@ class Members:
     def update(self, version: int, *, shortened: bool = False) -> None:
         """Step, and start to send the update; `shortened`: from other weights than those of the version before."""
         flat = torch.randn(SIZE, generator=torch.Generator().manual_seed(version))
-        for pool, optimizer in zip(self.pools, self.optimizers, strict=True):
+        for snapshots, optimizer in zip(self.all_snapshots, self.optimizers, strict=True):
             rows = [pick(flat, optimizer.ranges)]
             rows += [optimizer.state().tensors["master"] / 2] if shortened else []
             slot = optimizer.step(rows[0], SCALE, *rows[1:])
             slot.scalars = {**slot.scalars, "scale.changes": version}
-            pool.start_update(version, slot.scalars, torch.stack(rows), SCALE)
+            snapshots.start_update(version, slot.scalars, torch.stack(rows), SCALE)
 
     def commit(self) -> None:
         for optimizer in self.optimizers:
@@ -75,9 +76,9 @@ class Members:
 
     def renew(self) -> None:
         if self.repeat:
-            for pool in self.pools:
-                for copy in pool.copies.values():
-                    copy.advance()
+            for snapshots in self.all_snapshots:
+                for copy in snapshots.copies.values():
+                    copy.apply_update_in_place()
         else:
             self.start()
 
@@ -93,22 +94,22 @@ class Members:
         self.finish()
 
     def finish(self) -> None:
-        for pool in self.pools:
-            pool.finish()
+        for snapshots in self.all_snapshots:
+            snapshots.finish()
 
-    def catch_up(self) -> None:
-        for pool in self.pools:
-            for copy in pool.copies.values():
-                if copy.is_behind:
-                    copy.catch_up()
+    def apply_update(self) -> None:
+        for snapshots in self.all_snapshots:
+            for copy in snapshots.copies.values():
+                if copy.has_unapplied_update:
+                    copy.apply_update()
 
     def offer(self, member: int) -> list[ShardOffer]:
         """Everything whole that a member has."""
-        return [*self.pools[member].offers(self.optimizers[member].versions)]
+        return [*self.all_snapshots[member].offers(self.optimizers[member].versions)]
 
     def check(self, version: int) -> None:
-        for pool in self.pools:
-            for shard, copy in pool.copies.items():
+        for snapshots in self.all_snapshots:
+            for shard, copy in snapshots.copies.items():
                 own, kept = self.optimizers[shard].state(version), copy.state(version)
                 assert torch.equal(own.raw, kept.raw)
                 assert own.scalars == kept.scalars
@@ -128,7 +129,9 @@ def test_copies_have_the_bits_of_their_owners_at_every_step(repeat: bool, rule: 
     for version in range(1, 6):
         members.step(version)
         members.check(version)
-        assert all(copy.versions[0] == version for pool in members.pools for copy in pool.copies.values())
+        assert all(
+            copy.versions[0] == version for snapshots in members.all_snapshots for copy in snapshots.copies.values()
+        )
 
 
 @pytest.mark.parametrize("repeat", [False, True])
@@ -151,7 +154,7 @@ def test_a_committed_step_survives_although_none_of_its_state_was_sent(rule: str
     members.update(2, shortened=shortened)
     members.finish()
     members.commit()
-    members.catch_up()
+    members.apply_update()
     members.check(2)
     members.check(1)
     for alive in range(3):
@@ -165,16 +168,19 @@ def test_a_copy_that_has_received_half_of_a_state_catches_up():
     members.step(1)
     members.begin_step(2)
     members.network.lost = {0}
-    for pool in members.pools[1:]:
+    for snapshots in members.all_snapshots[1:]:
         with pytest.raises(PeerLost):
-            pool.finish()
-    found = [pool.copies[0].is_behind for pool in members.pools[1:]]
+            snapshots.finish()
+    found = [snapshots.copies[0].has_unapplied_update for snapshots in members.all_snapshots[1:]]
     assert found == [True, True]
-    assert [pool.copies[shard].is_behind for pool, shard in zip(members.pools[1:], (2, 1), strict=True)] == [False] * 2
-    for pool in members.pools[1:]:
-        pool.copies[0].catch_up()
-        assert pool.copies[0].versions == (2, 1)
-        assert torch.equal(pool.copies[0].state(2).raw, members.optimizers[0].state(2).raw)
+    assert [
+        snapshots.copies[shard].has_unapplied_update
+        for snapshots, shard in zip(members.all_snapshots[1:], (2, 1), strict=True)
+    ] == [False] * 2
+    for snapshots in members.all_snapshots[1:]:
+        snapshots.copies[0].apply_update()
+        assert snapshots.copies[0].versions == (2, 1)
+        assert torch.equal(snapshots.copies[0].state(2).raw, members.optimizers[0].state(2).raw)
 
 
 @pytest.mark.parametrize("repeat", [False, True])
@@ -183,15 +189,15 @@ def test_an_interrupted_update_leaves_the_version_before(repeat: bool):
     members.step(1)
     members.update(2)
     members.network.lost = {0}
-    for pool in members.pools[1:]:
+    for snapshots in members.all_snapshots[1:]:
         with pytest.raises(PeerLost):
-            pool.finish()
-    for pool in members.pools[1:]:
-        assert not pool.copies[0].is_behind
-        assert torch.equal(pool.copies[0].state(1).raw, members.optimizers[0].state(1).raw)
-        other = next(shard for shard in pool.copies if shard != 0)
-        assert pool.copies[other].is_behind
-    members.catch_up()
+            snapshots.finish()
+    for snapshots in members.all_snapshots[1:]:
+        assert not snapshots.copies[0].has_unapplied_update
+        assert torch.equal(snapshots.copies[0].state(1).raw, members.optimizers[0].state(1).raw)
+        other = next(shard for shard in snapshots.copies if shard != 0)
+        assert snapshots.copies[other].has_unapplied_update
+    members.apply_update()
     assert choose({f"w{i}": members.offer(i) for i in (1, 2)}).version == 1
 
 
@@ -205,10 +211,10 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
         for part in parts[:instant]:
             part()
         alive, committed = {0, 1, 2} - {lost}, members.optimizers[0].committed
-        for pool in (members.pools[member] for member in alive):
-            pool.stop_transfer()
-            if lost in pool.copies and pool.copies[lost].is_behind:
-                pool.copies[lost].catch_up()
+        for snapshots in (members.all_snapshots[member] for member in alive):
+            snapshots.stop_transfer()
+            if lost in snapshots.copies and snapshots.copies[lost].has_unapplied_update:
+                snapshots.copies[lost].apply_update()
         decision = choose({f"w{member}": members.offer(member) for member in alive})
         assert isinstance(decision, RestorePlan)
         assert decision.version >= committed
@@ -219,14 +225,14 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
 def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, instant: int):
     members = established(repeat=repeat)
     parts = [functools.partial(members.update, 1, shortened=True), members.finish, members.commit]
-    parts.append(members.catch_up if repeat else members.renew)
+    parts.append(members.apply_update if repeat else members.renew)
     for part in parts[:instant]:
         part()
     members.finish()
-    for pool, optimizer in zip(members.pools, members.optimizers, strict=True):
+    for snapshots, optimizer in zip(members.all_snapshots, members.optimizers, strict=True):
         optimizer.select(0)
-        pool.resume_at(0, pool.holders)
-        assert [(copy.versions, copy.is_behind) for copy in pool.copies.values()] == [((0,), False)] * 2
+        snapshots.resume_at(0, snapshots.holders)
+        assert [(copy.versions, copy.has_unapplied_update) for copy in snapshots.copies.values()] == [((0,), False)] * 2
     for version in (1, 2):
         members.step(version)
         members.check(version)
@@ -236,16 +242,16 @@ def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, i
 @pytest.mark.parametrize("rule", RULES)
 def test_copies_that_repeat_steps_have_a_second_version_only_in_a_recovery(rule: str, shortened: bool):
     members = established(repeat=True, rule=rule)
-    renewals = [members.renew, members.catch_up, members.renew, members.establish, members.renew, members.renew]
+    renewals = [members.renew, members.apply_update, members.renew, members.establish, members.renew, members.renew]
     for version, renew in enumerate(renewals, 1):
         members.update(version, shortened=shortened)
         members.finish()
         members.commit()
         renew()
         members.check(version)
-        for copy in members.pools[0].copies.values():
+        for copy in members.all_snapshots[0].copies.values():
             assert copy.versions == ((version,) if renew == members.renew else (version, version - 1))
-            assert copy.building.raw.any() == (renew != members.renew)
+            assert copy.other_slot.raw.any() == (renew != members.renew)
 
 
 def test_a_gradient_is_a_third_of_the_bytes_of_a_state():
@@ -255,7 +261,7 @@ def test_a_gradient_is_a_third_of_the_bytes_of_a_state():
         before = members.network.bytes
         members.step(1)
         sent[repeat] = members.network.bytes - before
-        assert sum(pool.bytes_sent for pool in members.pools) == members.network.bytes
+        assert sum(snapshots.bytes_sent for snapshots in members.all_snapshots) == members.network.bytes
     assert sent[True] == 2 * 4 * SIZE
     assert 4 * sent[True] <= sent[False] < 4.5 * sent[True]
 
@@ -265,8 +271,8 @@ def test_digests_of_copies_and_owners_add_up_to_the_same_whole():
     members.begin_step(1)
     owners = [digest(o.ranges, o.state(1).tensors) for o in members.optimizers]
     copies = {}
-    for pool in members.pools:
-        for shard, copy in pool.copies.items():
+    for snapshots in members.all_snapshots:
+        for shard, copy in snapshots.copies.items():
             copies[shard] = digest(copy.ranges, copy.state(1).tensors)
     assert [copies[shard] for shard in range(3)] == owners
     assert combine(owners) == combine(copies.values())
@@ -291,7 +297,7 @@ def test_two_versions_are_not_sent_at_once():
 @pytest.mark.parametrize("repeat", [False, True])
 def test_copies_that_have_freed_their_previous_version_still_follow_their_owners(repeat):
     members = established(repeat=repeat)
-    copies = [(shard, copy) for pool in members.pools for shard, copy in pool.copies.items()]
+    copies = [(shard, copy) for snapshots in members.all_snapshots for shard, copy in snapshots.copies.items()]
     for version in (1, 2, 3):
         members.step(version)
         for shard, copy in copies:
@@ -302,4 +308,4 @@ def test_copies_that_have_freed_their_previous_version_still_follow_their_owners
     members.finish()
     for _, copy in copies:
         copy.free_before(3)
-        assert copy.is_behind, "an update that leads further stays"
+        assert copy.has_unapplied_update, "an update that leads further stays"

@@ -39,7 +39,7 @@ class Workers:
 
     def begin(self) -> None:
         for governor in self.all:
-            governor.set_offers([other.offer for other in self.all])
+            governor.set_supported_clocks([other.supported_mhz for other in self.all])
         for member, governor in enumerate(self.all):
             governor.choose_for_plan(self.plan, member, COSTS)
 
@@ -138,7 +138,7 @@ def test_clocks_that_are_off_are_left_alone(plan: Plan, made: list[Workers]) -> 
     made.append(workers := Workers(plan, backend="off"))
     workers.begin()
     assert [governor.applied_mhz() for governor in workers.all] == [NOT_YET] * 3
-    assert [governor.offer for governor in workers.all] == [[]] * 3
+    assert [governor.supported_mhz for governor in workers.all] == [[]] * 3
     workers.commit(told=[NOT_YET] * 3)
     assert workers.all[0].event_fields(1.0, 1.0) == {}
 
@@ -194,7 +194,7 @@ def test_a_worker_computes_on_the_core_whose_clock_it_sets(monkeypatch: pytest.M
 def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
     governor = Governor(Config(), Recorder())
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=CORES))
-    assert governor.offer == []
+    assert governor.supported_mhz == []
     governor.choose_for_plan(plan, 0, COSTS)
     assert governor.event_fields(1.0, 2.0) == {}
 

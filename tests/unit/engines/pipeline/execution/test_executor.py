@@ -1,4 +1,4 @@
-"""Members that compute legs for one another have the sums and losses of one that computes all of them."""
+"""Members that compute segments for one another have the sums and losses of one that computes all of them."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -18,7 +18,7 @@ from elaswave.config import Config, Schedule
 from elaswave.engines.pipeline.engine import operations_of
 from elaswave.engines.pipeline.execution.executor import Executor, Operation
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Plan, Task
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
@@ -137,7 +137,7 @@ def test_a_part_of_a_step_and_the_rest_of_it_make_the_whole(schedule, ranks, par
     everything = set(range(LAYERS))
     rest = {m: everything - part.get(m, set()) for m in range(MICRO_BATCHES)}
     for missing in part, rest:
-        crew.compute(retask(crew.plan, missing, COSTS))
+        crew.compute(remaining_tasks(crew.plan, missing, COSTS))
     losses, sums = reference()
     assert crew.losses() == losses
     assert same_sums(crew.sums(), sums)
@@ -174,7 +174,7 @@ def test_gradients_of_weights_fill_the_time_of_waiting(schedule):
 def test_for_what_has_arrived_nothing_is_pulled_forward():
     """The first member only sends, and runs before the second."""
     crew = crew_of(range(2), stages=2, schedule=Schedule.SPLIT)
-    tasks = retask(crew.plan, {m: [LAYERS - 1] for m in range(MICRO_BATCHES)}, COSTS)
+    tasks = remaining_tasks(crew.plan, {m: [LAYERS - 1] for m in range(MICRO_BATCHES)}, COSTS)
     crew.compute(tasks)
     assert crew.spans == [listed(ops) for ops in crew.operations(tasks)]
     assert [word[0] for word in crew.spans[0]] == ["F"] * MICRO_BATCHES
@@ -213,7 +213,7 @@ def test_after_a_loss_sums_and_records_hold_what_was_completed():
     ]
     for stage in crew.stages:
         stage.drop_passes()
-    crew.compute(retask(crew.plan, {m: set(range(LAYERS)) - layers for m, layers in enumerate(done)}, COSTS))
+    crew.compute(remaining_tasks(crew.plan, {m: set(range(LAYERS)) - layers for m, layers in enumerate(done)}, COSTS))
     assert crew.losses() == reference()[0]
     assert same_sums(crew.sums(), reference()[1])
 

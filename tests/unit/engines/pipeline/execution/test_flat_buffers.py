@@ -10,12 +10,18 @@ from hypothesis import strategies as st
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
 from elaswave.engines.pipeline.execution.gradients import StageGradients
-from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets, BucketSpan, ParameterUse, tabulate
+from elaswave.engines.pipeline.execution.parameter_table import (
+    BucketKey,
+    Buckets,
+    BucketSpan,
+    ParameterUse,
+    make_parameter_table,
+)
 from elaswave.engines.pipeline.execution.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
 from elaswave.state.numerics.flat_sums import Accumulator
 
-TABLE = tabulate(
+TABLE = make_parameter_table(
     [
         (ParameterUse("token", (3, 2), "token"), ParameterUse("position", (2, 2))),
         (ParameterUse("weight", (2, 2)), ParameterUse("bias", (2,))),
@@ -24,7 +30,7 @@ TABLE = tabulate(
     ],
     ["0", "1", "2", "3"],
 )
-UNITS = len(TABLE.users)
+UNITS = len(TABLE.layers_by_unit)
 SIZES = TABLE.unit_sizes()
 
 
@@ -46,7 +52,7 @@ def of_unit(unit: int, factor: float = 1.0) -> torch.Tensor:
 
 def test_the_table_of_these_tests():
     assert SIZES == (4, 6, 0, 2, 6)
-    assert TABLE.users == ((0,), (1,), (2,), (3,), (0, 3))
+    assert TABLE.layers_by_unit == ((0,), (1,), (2,), (3,), (0, 3))
 
 
 @given(keys())
@@ -196,7 +202,7 @@ def gradients_of(mine: list[BucketKey]) -> StageGradients:
 def add(gradients: StageGradients, micro_batch: int, layers: list[int]) -> None:
     """One in every element of the units of these layers, per layer that uses it."""
     for layer in layers:
-        for unit, users in enumerate(TABLE.users):
+        for unit, users in enumerate(TABLE.layers_by_unit):
             if layer in users:
                 place = gradients.buckets.of_unit(unit)
                 gradients.sums[place.bucket].add(torch.ones(SIZES[unit]), place.start)
@@ -218,11 +224,15 @@ def test_sums_outlive_any_change_of_buckets(layouts, data):
     expected = torch.zeros(UNITS)
     for number, mine in enumerate(layouts):
         gradients.hold(Buckets(TABLE, mine))
-        able = [n for n in range(4) if all(u in gradients.buckets.units for u in range(UNITS) if n in TABLE.users[u])]
+        able = [
+            n
+            for n in range(4)
+            if all(u in gradients.buckets.units for u in range(UNITS) if n in TABLE.layers_by_unit[u])
+        ]
         layers = data.draw(st.lists(st.sampled_from(able), unique=True)) if able else []
         add(gradients, number, layers)
         for layer in layers:
-            expected += torch.tensor([float(layer in users) for users in TABLE.users])
+            expected += torch.tensor([float(layer in users) for users in TABLE.layers_by_unit])
     for unit in range(UNITS):
         assert torch.equal(total(gradients, unit), expected[unit].expand(SIZES[unit]))
     assert all(expected[unit] for unit in gradients.set_aside)

@@ -4,7 +4,7 @@ import pytest
 import torch
 from support.set_clock import SetClock
 
-from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS, Meter
+from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS, LayerTimer
 from elaswave.engines.pipeline.planner.plan import FORWARD, INPUT, WEIGHTS
 
 
@@ -14,91 +14,93 @@ def clock() -> SetClock:
 
 
 @pytest.fixture
-def meter(clock: SetClock) -> Meter:
-    found = Meter(4, clock)
+def timer(clock: SetClock) -> LayerTimer:
+    found = LayerTimer(4, clock)
     found.begin(is_whole_step=True)
     return found
 
 
 def forward(
-    meter: Meter, clock: SetClock, seconds: dict[int, float], loss: float = 0.0, work: float = 2
+    timer: LayerTimer, clock: SetClock, seconds: dict[int, float], loss: float = 0.0, work: float = 2
 ) -> torch.Tensor:
     """A pass through layers that take so long; returns what came out of the first of them."""
-    began, looks = meter.now(), meter.should_time_layers(min(seconds))
+    began, looks = timer.now(), timer.should_time_layers(min(seconds))
     first = torch.ones(3, requires_grad=True) * 2
     for layer, each in seconds.items():
         clock.now += each
         if looks:
-            meter.note_layer(layer, first if layer == min(seconds) else None)
+            timer.note_layer(layer, first if layer == min(seconds) else None)
     clock.now += loss
-    meter.note_pass(FORWARD, min(seconds), max(seconds) + 1, began, work)
+    timer.note_pass(FORWARD, min(seconds), max(seconds) + 1, began, work)
     return first
 
 
-def told(meter: Meter, held: tuple[int, ...], width: int = 4) -> list[list[int]]:
-    row = meter.report_layers(held, [1.0, 1.0, 1.0, 3.0], width)
+def told(timer: LayerTimer, held: tuple[int, ...], width: int = 4) -> list[list[int]]:
+    row = timer.report_layers(held, [1.0, 1.0, 1.0, 3.0], width)
     assert len(row) == width * LAYER_WORDS
     return [row[i : i + LAYER_WORDS] for i in range(0, len(row), LAYER_WORDS)]
 
 
-def test_a_leg_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(meter: Meter, clock: SetClock):
-    forward(meter, clock, {2: 1.0, 3: 2.0}, loss=0.5)
-    forward(meter, clock, {2: 1.0, 3: 2.0}, loss=0.5)
-    meter.commit()
-    rows = told(meter, (2, 3))
+def test_a_segment_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(timer: LayerTimer, clock: SetClock):
+    forward(timer, clock, {2: 1.0, 3: 2.0}, loss=0.5)
+    forward(timer, clock, {2: 1.0, 3: 2.0}, loss=0.5)
+    timer.commit()
+    rows = told(timer, (2, 3))
     assert rows[:2] == [[2_000_000_000, 0, 0, 4], [5_000_000_000, 0, 0, 4]]
     assert rows[2:] == [[0] * LAYER_WORDS] * 2
-    assert told(meter, (2, 3)) == [[0] * LAYER_WORDS] * 4, "each is told once"
+    assert told(timer, (2, 3)) == [[0] * LAYER_WORDS] * 4, "each is told once"
 
 
-def test_all_layers_of_a_leg_share_the_sleep_of_a_simulated_clock(meter: Meter, clock: SetClock):
+def test_all_layers_of_a_segment_share_the_sleep_of_a_simulated_clock(timer: LayerTimer, clock: SetClock):
     for layer, seconds in {2: 1.0, 3: 2.0}.items():
         clock.now += seconds
-        meter.note_layer(layer, None)
-    meter.note_idle()
+        timer.note_layer(layer, None)
+    timer.note_idle()
     clock.now += 3.0
-    meter.note_pass(FORWARD, 2, 4, 0.0, 2)
-    meter.commit()
-    assert [row[FORWARD] for row in told(meter, (2, 3))] == [2_000_000_000, 4_000_000_000, 0, 0]
+    timer.note_pass(FORWARD, 2, 4, 0.0, 2)
+    timer.commit()
+    assert [row[FORWARD] for row in told(timer, (2, 3))] == [2_000_000_000, 4_000_000_000, 0, 0]
 
 
-def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(meter: Meter, clock: SetClock):
-    output = forward(meter, clock, {0: 1.0, 1: 1.0})
-    began = meter.now()
+def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(timer: LayerTimer, clock: SetClock):
+    output = forward(timer, clock, {0: 1.0, 1: 1.0})
+    began = timer.now()
     tail = output.clone()
     tail.register_hook(lambda gradient: setattr(clock, "now", clock.now + 3.0))  # layer 1 goes back
     tail.sum().backward()
     clock.now += 1.0  # and layer 0
-    meter.note_pass(INPUT, 0, 2, began, 2)
-    meter.commit()
-    assert [row[INPUT] for row in told(meter, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
+    timer.note_pass(INPUT, 0, 2, began, 2)
+    timer.commit()
+    assert [row[INPUT] for row in told(timer, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
-def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_to_cost(meter: Meter, clock: SetClock):
-    forward(meter, clock, {2: 1.0, 3: 1.0})
-    began = meter.now()
+def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_to_cost(
+    timer: LayerTimer, clock: SetClock
+):
+    forward(timer, clock, {2: 1.0, 3: 1.0})
+    began = timer.now()
     clock.now += 4.0
-    meter.note_pass(WEIGHTS, 2, 4, began, 2)
-    meter.commit()
-    assert [row[WEIGHTS] for row in told(meter, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
+    timer.note_pass(WEIGHTS, 2, 4, began, 2)
+    timer.commit()
+    assert [row[WEIGHTS] for row in told(timer, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
-def test_what_an_interrupted_attempt_took_does_not_count(meter: Meter, clock: SetClock):
-    forward(meter, clock, {0: 1.0})
-    meter.begin(is_whole_step=False)
-    forward(meter, clock, {0: 1.0})
-    meter.commit()
-    assert told(meter, (0,)) == [[0] * LAYER_WORDS] * 4
-    meter.begin(is_whole_step=True)
-    forward(meter, clock, {0: 2.0}, work=7)
-    meter.commit()
-    assert told(meter, (0,))[0] == [2_000_000_000, 0, 0, 7]
+def test_what_an_interrupted_attempt_took_does_not_count(timer: LayerTimer, clock: SetClock):
+    forward(timer, clock, {0: 1.0})
+    timer.begin(is_whole_step=False)
+    forward(timer, clock, {0: 1.0})
+    timer.commit()
+    assert told(timer, (0,)) == [[0] * LAYER_WORDS] * 4
+    timer.begin(is_whole_step=True)
+    forward(timer, clock, {0: 2.0}, work=7)
+    timer.commit()
+    assert told(timer, (0,))[0] == [2_000_000_000, 0, 0, 7]
 
 
-def test_only_the_first_pass_of_a_leg_is_looked_at(meter: Meter, clock: SetClock):
-    assert meter.should_time_layers(0)
-    forward(meter, clock, {0: 1.0})
-    assert not meter.should_time_layers(0)
-    assert meter.should_time_layers(2)
-    meter.begin(is_whole_step=True)
-    assert meter.should_time_layers(0)
+def test_only_the_first_pass_of_a_segment_is_looked_at(timer: LayerTimer, clock: SetClock):
+    assert timer.should_time_layers(0)
+    forward(timer, clock, {0: 1.0})
+    assert not timer.should_time_layers(0)
+    assert timer.should_time_layers(2)
+    timer.begin(is_whole_step=True)
+    assert timer.should_time_layers(0)

@@ -99,12 +99,12 @@ def test_every_seed_and_layer_draws_apart(seed):
 
 def test_flat_initial_values_are_those_of_the_built_layers():
     layers = Layers(Tied(), seed=3)
-    flat = torch.cat([layers.initial_values(unit) for unit in range(len(layers.table.users))])
+    flat = torch.cat([layers.initial_values(unit) for unit in range(len(layers.parameter_table.layers_by_unit))])
     assert flat.dtype == torch.float32
-    assert flat.numel() == layers.table.num_elements
+    assert flat.numel() == layers.parameter_table.num_elements
     for number, wanted in REFERENCE.items():
-        for name, index in layers.table.of_layer(number):
-            parameter = layers.table.parameters[index]
+        for name, index in layers.parameter_table.of_layer(number):
+            parameter = layers.parameter_table.parameters[index]
             assert torch.equal(flat[parameter.start : parameter.stop].view(parameter.shape), wanted[name])
 
 
@@ -113,8 +113,8 @@ def test_a_shared_weight_begins_as_its_first_layer_makes_it_and_is_built_apart()
     first, last = layers.build(0).token.weight, layers.build(3).logits.weight
     assert torch.equal(first, last)
     assert first.data_ptr() != last.data_ptr()
-    assert layers.table.users[-1] == (0, 3)
-    assert layers.table.parameters[-1].name == "embedding.token.weight"
+    assert layers.parameter_table.layers_by_unit[-1] == (0, 3)
+    assert layers.parameter_table.parameters[-1].name == "embedding.token.weight"
 
 
 def chain(layers):
@@ -161,9 +161,9 @@ def test_a_module_or_parameter_listed_twice_is_one_weight_with_two_uses():
     shared, lone = nn.Linear(4, 4), nn.Linear(4, 4, bias=False)
     lone.weight = shared.weight
     layers = Layers([shared, nn.Tanh(), shared, lone], seed=1, loss=loss_sum)
-    assert layers.table.users == ((0,), (1,), (2,), (3,), (0, 2, 3), (0, 2))
-    assert layers.table.unit_sizes() == (0, 0, 0, 0, 16, 4)
-    assert [parameter.name for parameter in layers.table.parameters] == ["0.weight", "0.bias"]
+    assert layers.parameter_table.layers_by_unit == ((0,), (1,), (2,), (3,), (0, 2, 3), (0, 2))
+    assert layers.parameter_table.unit_sizes() == (0, 0, 0, 0, 16, 4)
+    assert [parameter.name for parameter in layers.parameter_table.parameters] == ["0.weight", "0.bias"]
     built = [parameter for module in chain(layers) for parameter in module.parameters()]
     assert len({id(parameter) for parameter in built}) == len(built) == 5
     assert len({parameter.data_ptr() for parameter in built}) == 5
@@ -177,8 +177,8 @@ def test_a_weight_with_two_names_in_one_layer_is_one_parameter_of_it():
         return layer
 
     layers = Layers([LayerSpec(make, ties={"b.weight": "w"}), nn.Tanh()], seed=1, loss=loss_sum)
-    assert [name for name, _ in layers.table.of_layer(0)] == ["a.weight", "a.bias", "b.bias"]
-    assert layers.table.users == ((0,), (1,))
+    assert [name for name, _ in layers.parameter_table.of_layer(0)] == ["a.weight", "a.bias", "b.bias"]
+    assert layers.parameter_table.layers_by_unit == ((0,), (1,))
     tied = Layers(
         [LayerSpec(make, ties={"b.weight": "w"}), LayerSpec(make, ties={"a.weight": "w"})], seed=1, loss=loss_sum
     )
@@ -206,7 +206,7 @@ class FromNumpy(nn.Module):
 def test_shapes_known_in_advance_are_those_of_the_built_layer(make):
     layers = Layers([LayerSpec(make)], seed=1, loss=loss_sum)
     shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in layers.build(0).named_parameters()}
-    assert layers.table.shapes() == shapes
+    assert layers.parameter_table.shapes() == shapes
     assert same(bits(layers.build(0)), bits(Layers([LayerSpec(make)], seed=1, loss=loss_sum).build(0)))
 
 
@@ -216,7 +216,7 @@ def test_layers_are_not_made_to_know_their_shapes():
         return nn.Linear(1 << 20, 1 << 20)  # 4 TiB
 
     made: list[str] = []
-    assert Layers([LayerSpec(make)], seed=1, loss=loss_sum).table.num_elements == (1 << 40) + (1 << 20)
+    assert Layers([LayerSpec(make)], seed=1, loss=loss_sum).parameter_table.num_elements == (1 << 40) + (1 << 20)
     assert made == ["meta"]
 
 

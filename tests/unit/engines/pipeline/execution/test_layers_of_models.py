@@ -65,7 +65,7 @@ def test_layers_apart_compute_what_the_whole_does(config):
     assert torch.equal(apart, together)
     apart.backward()
     together.backward()
-    for parameter in layers.table.parameters:
+    for parameter in layers.parameter_table.parameters:
         (first, name), *_ = parameter.uses
         total = whole.stack[first].get_parameter(name).grad
         uses = [modules[number].get_parameter(use).grad for number, use in parameter.uses]

@@ -13,11 +13,11 @@ from elaswave.communicator.group import TAG_MAX
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.execution.executor import Operation, operations
-from elaswave.engines.pipeline.execution.messages import LEGS_MAX, TAG_BASE
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
-from elaswave.engines.pipeline.planner.plan import Leg, Plan, Task
+from elaswave.engines.pipeline.execution.messages import SEGMENTS_MAX, TAG_BASE
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
+from elaswave.engines.pipeline.planner.plan import Plan, Segment, Task
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.engines.pipeline.planner.timetable import timetable
+from elaswave.engines.pipeline.planner.timetable import make_timetable
 
 
 class Message(NamedTuple):
@@ -30,7 +30,7 @@ class Message(NamedTuple):
 
 def messages(op: Operation) -> tuple[list[Message], list[Message]]:
     """What an operation waits for, and what it sends."""
-    before, behind = op.tag(op.leg - 1, back=op.kind == "I"), op.tag(op.leg, back=op.kind == "I")
+    before, behind = op.tag(op.segment - 1, back=op.kind == "I"), op.tag(op.segment, back=op.kind == "I")
     if op.kind == "F":
         waits, sends = ("<a", op.previous_member, before), (">a", op.next_member, behind)
     elif op.kind == "I":
@@ -44,7 +44,7 @@ def lists_of(
     plan: Plan, tasks: tuple[Task, ...], schedule: Schedule, costs: tuple[float, ...], virtual_stages: int = 1
 ) -> list[tuple[Operation, ...]]:
     """The operations of every member."""
-    order = timetable(tasks, plan.stages, costs, schedule, len(plan.worker_ids), virtual_stages)
+    order = make_timetable(tasks, plan.stages, costs, schedule, len(plan.worker_ids), virtual_stages)
     return [operations(tasks, ops) for ops in order.ops]
 
 
@@ -76,7 +76,7 @@ def test_every_message_has_two_ends_and_a_tag_of_its_own(job: tuple[Config, View
     plan, parallel = make_plan(config, None, view, profile), config.parallelism
     layers = st.lists(st.integers(0, profile.num_layers - 1), unique=True)
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
-    for tasks in plan.tasks, retask(plan, missing, profile.costs):
+    for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs):
         lists = lists_of(plan, tasks, parallel.schedule, profile.costs, parallel.virtual_stages)
         assert run(lists) == 0
         ends = [(member, [*map(messages, ops)]) for member, ops in enumerate(lists)]
@@ -98,7 +98,7 @@ def test_what_is_wanted_is_computed_and_what_is_kept_is_let_go(job: tuple[Config
     plan, parallel = make_plan(config, None, view, profile), config.parallelism
     layers = st.lists(st.integers(0, profile.num_layers - 1), unique=True, min_size=1)
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
-    for tasks in plan.tasks, retask(plan, missing, profile.costs):
+    for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs):
         added: list[tuple[int, int]] = []
         for ops in lists_of(plan, tasks, parallel.schedule, profile.costs, parallel.virtual_stages):
             for op in ops:
@@ -154,7 +154,7 @@ def test_two_stages_with_four_micro_batches_and_a_split_backward():
 def test_only_forwards_below_all_that_is_missing_and_no_messages_back():
     costs = (1.0,) * 6
     plan = plan_of(range(3), costs, 2, stages=3)
-    tasks = retask(plan, {1: [3, 5]}, costs)
+    tasks = remaining_tasks(plan, {1: [3, 5]}, costs)
     first, second, third = lists_of(plan, tasks, Schedule.ONE_F_ONE_B, costs)
     assert words(first) == "F1 >a1@1"
     assert words(second) == "<a1@0 F1 >a1@2 <g1@2 I1 W1"
@@ -163,10 +163,10 @@ def test_only_forwards_below_all_that_is_missing_and_no_messages_back():
 
 
 def test_tags_of_the_last_micro_batch_that_there_may_be_are_in_range():
-    last = (TAG_MAX - TAG_BASE) // (4 * LEGS_MAX) - 1
-    legs = (Leg(member=0, start=0, stop=1), Leg(member=1, start=1, stop=2))
-    tasks = (Task(micro_batch=last, legs=legs, missing=((0, 2),)),)
-    order = timetable(tasks, [(0,), (1,)], (1.0, 1.0), Schedule.ONE_F_ONE_B, 2)
+    last = (TAG_MAX - TAG_BASE) // (4 * SEGMENTS_MAX) - 1
+    segments = (Segment(member=0, start=0, stop=1), Segment(member=1, start=1, stop=2))
+    tasks = (Task(micro_batch=last, segments=segments, missing=((0, 2),)),)
+    order = make_timetable(tasks, [(0,), (1,)], (1.0, 1.0), Schedule.ONE_F_ONE_B, 2)
     ends = [[one for op in operations(tasks, ops) for some in messages(op) for one in some] for ops in order.ops]
     tags = [[one.tag for one in some] for some in ends]
     assert tags[0] == tags[1]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.engines.pipeline.execution.parameter_table import ParameterUse, tabulate
+from elaswave.engines.pipeline.execution.parameter_table import ParameterUse, make_parameter_table
 
 EMBED = (ParameterUse("token.weight", (6, 2), "token"), ParameterUse("position.weight", (3, 2), "lonely"))
 NORM = (ParameterUse("weight", (2,)), ParameterUse("bias", (2,)))
@@ -11,7 +11,7 @@ HEAD = (
     ParameterUse("logits.weight", (6, 2), "token"),
     ParameterUse("logits.bias", (6,)),
 )
-TABLE = tabulate([EMBED, (), NORM, HEAD], ["embedding", "1", "norm", "head"])
+TABLE = make_parameter_table([EMBED, (), NORM, HEAD], ["embedding", "1", "norm", "head"])
 
 
 def test_shared_weights_come_after_all_others_as_units_of_their_own():
@@ -25,7 +25,7 @@ def test_shared_weights_come_after_all_others_as_units_of_their_own():
     ]
     assert TABLE.unit_sizes() == (6, 0, 4, 8, 12)
     assert TABLE.unit_bounds == ((0, 6), (6, 6), (6, 10), (10, 18), (18, 30))
-    assert TABLE.users == ((0,), (1,), (2,), (3,), (0, 3))
+    assert TABLE.layers_by_unit == ((0,), (1,), (2,), (3,), (0, 3))
     assert TABLE.num_layers == 4
     assert TABLE.num_elements == 30
 
@@ -47,10 +47,10 @@ def test_spans_cover_everything():
 
 
 def test_no_parameters_at_all():
-    table = tabulate([(), ()], ["0", "1"])
+    table = make_parameter_table([(), ()], ["0", "1"])
     assert (table.num_elements, table.parameters, table.unit_bounds) == (0, (), ((0, 0), (0, 0)))
 
 
 def test_uses_of_one_weight_have_one_shape():
     with pytest.raises(ValueError, match=r"embedding.token.weight is \(6, 2\) and 1.x is \(2, 6\)"):
-        tabulate([EMBED, (ParameterUse("x", (2, 6), "token"),)], ["embedding", "1"])
+        make_parameter_table([EMBED, (ParameterUse("x", (2, 6), "token"),)], ["embedding", "1"])

@@ -21,10 +21,10 @@ def layers_of(*modules: nn.Module) -> Layers:
 
 
 def test_buffers_are_told_apart_by_their_values_and_shapes() -> None:
-    one, same, other = (layers_of(Noisy(noise), nn.Tanh()).listed for noise in (1.0, 1.0, 2.0))
+    one, same, other = (layers_of(Noisy(noise), nn.Tanh()).script_modules for noise in (1.0, 1.0, 2.0))
     assert one.buffers_digest() == same.buffers_digest() != other.buffers_digest()
     assert one.buffer_shapes_digest() == other.buffer_shapes_digest() != ""
-    plain = layers_of(nn.Linear(2, 2)).listed
+    plain = layers_of(nn.Linear(2, 2)).script_modules
     assert (plain.buffers_digest(), plain.buffer_shapes_digest()) == ("", "")
     assert one.buffers().keys() == {"0.noise", "0.cache"}
     assert one.persistent_buffers().keys() == {"0.noise"}
@@ -32,8 +32,8 @@ def test_buffers_are_told_apart_by_their_values_and_shapes() -> None:
 
 def test_buffers_that_the_script_changes_while_the_job_trains_are_refused() -> None:
     layers = layers_of(Noisy(1.0), Noisy(2.0))
-    layers.listed.freeze_buffers()
-    layers.listed.modules[0].noise += 1
+    layers.script_modules.freeze_buffers()
+    layers.script_modules.modules[0].noise += 1
     layers.build_for_computation(1, torch.float32)
     with pytest.raises(ConfigError, match=r"changed buffers of layer 0 .*; they must stay constant"):
         layers.build_for_computation(0, torch.float32)
@@ -46,5 +46,5 @@ def test_the_job_begins_with_the_values_of_the_script_until_a_step_is_committed(
     assert computing.line.weight is module.line.weight
     computing.line.weight.data = torch.zeros(2, 2)
     assert torch.equal(layers.initial_values(0)[:4].view(2, 2), wanted)
-    layers.listed.forget_initial()
+    layers.script_modules.forget_initial()
     assert not layers.initial_values(0)[:4].any()

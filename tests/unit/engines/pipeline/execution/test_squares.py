@@ -108,7 +108,7 @@ def test_other_steps_add_gradients():
 
 @settings(deadline=None, max_examples=15)
 @given(data=st.data())
-def test_any_legs_and_any_order_give_the_bits_of_one_leg(data):
+def test_any_segments_and_any_order_give_the_bits_of_one_segment(data):
     members = [stage(checkpointing=data.draw(st.booleans())) for _ in range(2)]
     routes = []
     for _ in range(MICRO_BATCHES):

@@ -41,7 +41,7 @@ reference = cache(alone)
 
 @st.composite
 def ways(draw: st.DrawFn, members: int = 3) -> list[tuple[int, int, int]]:
-    """Any cut of the layers into legs, each computed by anybody."""
+    """Any cut of the layers into segments, each computed by anybody."""
     cuts = sorted(draw(st.sets(st.integers(1, LAYERS - 1))))
     bounds = [0, *cuts, LAYERS]
     owners = draw(st.lists(st.integers(0, members - 1), min_size=len(bounds) - 1, max_size=len(bounds) - 1))
@@ -58,7 +58,7 @@ def buckets(draw: st.DrawFn, units: tuple[int, ...]) -> list[tuple[int, ...]]:
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @settings(deadline=None, max_examples=15)
 @given(data=st.data(), step=st.integers(1, 2))
-def test_any_legs_and_any_order_give_the_bits_of_one_leg(dtype, data, step):
+def test_any_segments_and_any_order_give_the_bits_of_one_segment(dtype, data, step):
     layers = layers_of()
     routes = [data.draw(ways()) for _ in range(MICRO_BATCHES)]
     members: dict[int, Stage] = {}
@@ -97,7 +97,7 @@ def test_only_the_layers_that_are_wanted_are_added(way, turns, order, dtype):
         loss = compute(members, way, 2, missing)
         assert {2: loss} == reference((2,), dtype=dtype)[0]
         for unit in units_of(layers, set(range(LAYERS)) - set(wanted)):
-            if not set(layers.table.users[unit]) & set(wanted):
+            if not set(layers.parameter_table.layers_by_unit[unit]) & set(wanted):
                 assert torch.equal(sums_of(members)[unit], before[unit])
     recorded = [number for member in members for number in member.gradients.summed_layers.get(2, ())]
     assert sorted(recorded) == list(range(LAYERS))
@@ -118,8 +118,8 @@ def test_nothing_is_kept_of_a_forward_below_all_missing_layers():
 def test_uses_of_a_tied_weight_on_two_stages_add_up():
     layers = layers_of()
     first, last = hold(empty_stage(layers), [0, 1, 2]), hold(empty_stage(layers), [3, 4])
-    tie = len(layers.table.users) - 1
-    assert layers.table.users[tie] == (0, LAYERS - 1)
+    tie = len(layers.parameter_table.layers_by_unit) - 1
+    assert layers.parameter_table.layers_by_unit[tie] == (0, LAYERS - 1)
     assert torch.equal(first.weights.unit(tie), last.weights.unit(tie))
     compute([first, last], [(0, 0, 3), (1, 3, LAYERS)], 0)
     parts = [sums_of([stage])[tie] for stage in (first, last)]
@@ -128,7 +128,7 @@ def test_uses_of_a_tied_weight_on_two_stages_add_up():
     assert torch.equal(parts[0] + parts[1], reference((0,))[1][tie])
 
 
-def test_what_goes_from_leg_to_leg_are_tuples_of_any_dtypes():
+def test_what_goes_from_segment_to_segment_are_tuples_of_any_dtypes():
     stage = whole_stage(dtype=torch.bfloat16)
     x, tokens = stage.forward(1, 0, 0, 2, (), (), ALL)
     assert (x.dtype, x.requires_grad) == (torch.bfloat16, True)
@@ -162,8 +162,8 @@ def test_the_gradient_is_that_of_the_mean_loss_of_the_whole_batch():
     loss = model.loss_sum(model(inputs), targets) / targets.numel()
     loss.backward()
     assert sum(losses.values()) == pytest.approx(loss.item(), rel=1e-5)
-    table = layers_of().table
-    flat = torch.cat([sums[unit] for unit in range(len(table.users))])
+    table = layers_of().parameter_table
+    flat = torch.cat([sums[unit] for unit in range(len(table.layers_by_unit))])
     for parameter in table.parameters:
         layer, name = parameter.uses[0]
         wanted = model.stack[layer].get_parameter(name).grad.flatten()
@@ -338,7 +338,7 @@ def test_draws_of_any_layer_depend_on_the_micro_batch_alone(checkpointing):
     def member(held):
         torch.manual_seed(1)
         layers = layers_of(Noisy())
-        layers.listed.modules[2].left = 0
+        layers.script_modules.modules[2].left = 0
         return hold(empty_stage(layers, checkpointing=checkpointing), held)
 
     whole, first, second, missing = member(range(4)), member((0, 1)), member((2, 3)), ((0, 4),)

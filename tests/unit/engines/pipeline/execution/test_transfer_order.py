@@ -13,9 +13,9 @@ from support.planning import config_of, jobs, plan_of
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.engine import Agenda, LayersEngine
+from elaswave.engines.pipeline.engine import LocalSchedule, PipelineEngine
 from elaswave.engines.pipeline.execution.executor import Operation
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.engines.pipeline.planner.timetable import Transfer
 
@@ -24,7 +24,7 @@ def needed_by(op: Operation, member: int) -> Transfer | None:
     sender = {"F": op.previous_member, "I": op.next_member, "W": None}[op.kind]
     if sender is None:
         return None
-    edge = op.leg - (op.kind == "F")
+    edge = op.segment - (op.kind == "F")
     return Transfer(sender=sender, receiver=member, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I")
 
 
@@ -32,12 +32,12 @@ def sent_by(op: Operation, member: int) -> Transfer | None:
     receiver = {"F": op.next_member, "I": op.previous_member if op.sends_gradient else None, "W": None}[op.kind]
     if receiver is None:
         return None
-    edge = op.leg - (op.kind == "I")
+    edge = op.segment - (op.kind == "I")
     return Transfer(sender=member, receiver=receiver, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I")
 
 
-def own_transfers(agenda: Agenda, member: int) -> list[Transfer]:
-    return [transfer for transfer in agenda.transfers if member in (transfer.sender, transfer.receiver)]
+def own_transfers(local_schedule: LocalSchedule, member: int) -> list[Transfer]:
+    return [transfer for transfer in local_schedule.transfers if member in (transfer.sender, transfer.receiver)]
 
 
 def is_finished(lists: Sequence[Sequence[Operation]], orders: Sequence[Sequence[Transfer]], *, is_eager: bool) -> bool:
@@ -82,9 +82,9 @@ def test_no_timetable_deadlocks_if_sends_block(job: tuple[Config, View, Profile]
     layers = st.lists(st.integers(0, profile.num_layers - 1), unique=True)
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
     members = range(len(plan.worker_ids))
-    for tasks in plan.tasks, retask(plan, missing, profile.costs), (data.draw(st.sampled_from(plan.tasks)),):
-        agendas = [Agenda(plan, tasks, member, config.parallelism, profile.costs) for member in members]
-        lists = [agenda.operations for agenda in agendas]
+    for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs), (data.draw(st.sampled_from(plan.tasks)),):
+        agendas = [LocalSchedule(plan, tasks, member, config.parallelism, profile.costs) for member in members]
+        lists = [local_schedule.operations for local_schedule in agendas]
         orders = [*map(own_transfers, agendas, members)]
         for member, ops, order in zip(members, lists, orders, strict=True):
             ends = [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
@@ -99,21 +99,26 @@ def test_a_plan_names_the_routes_of_all_its_transfers(job: tuple[Config, View, P
     config, view, profile = job
     plan = make_plan(config, None, view, profile)
     members = range(len(plan.worker_ids))
-    agendas = [Agenda(plan, plan.tasks, member, config.parallelism, profile.costs) for member in members]
-    used = {(one.sender, one.receiver) for agenda in agendas for one in agenda.transfers if not one.is_gradient}
+    agendas = [LocalSchedule(plan, plan.tasks, member, config.parallelism, profile.costs) for member in members]
+    used = {
+        (one.sender, one.receiver)
+        for local_schedule in agendas
+        for one in local_schedule.transfers
+        if not one.is_gradient
+    }
     assert plan.routes() == used
     assert plan.has_transfers == bool(used)
 
 
-def agendas_of_two_stages(costs: tuple[float, float], speeds: tuple[float, ...] = ()) -> list[Agenda]:
+def agendas_of_two_stages(costs: tuple[float, float], speeds: tuple[float, ...] = ()) -> list[LocalSchedule]:
     plan = replace(plan_of(range(2), costs, 4, stages=2, fluid=False), speeds=speeds)
     parallelism = config_of(stages=2, schedule=Schedule.ONE_F_ONE_B).parallelism
-    return [Agenda(plan, plan.tasks, member, parallelism, costs) for member in range(2)]
+    return [LocalSchedule(plan, plan.tasks, member, parallelism, costs) for member in range(2)]
 
 
 def test_members_that_post_in_the_order_of_their_own_operations_would_deadlock():
     """One sends its second activation, while the other sends its first gradient."""
-    lists = [agenda.operations for agenda in agendas_of_two_stages((1.0, 1.0))]
+    lists = [local_schedule.operations for local_schedule in agendas_of_two_stages((1.0, 1.0))]
     orders = [
         [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
         for member, ops in enumerate(lists)
@@ -132,10 +137,10 @@ def test_no_result_waits_for_one_that_began_earlier_and_takes_longer():
 def test_nccl_forms_again_only_if_moved_micro_batches_need_new_connections(by_nccl: bool, has_new_routes: bool):
     before = plan_of(range(4), (1.0, 1.0), 4, stages=2)
     first, *others = before.tasks
-    crossing = replace(first, legs=(first.legs[0], others[0].legs[1]))
+    crossing = replace(first, segments=(first.segments[0], others[0].segments[1]))
     better = replace(before, tasks=(crossing if has_new_routes else replace(others[0], micro_batch=0), *others))
     engine = Mock(plan=before)
     engine.member.collective_backend.expects_nccl.return_value = by_nccl
-    engine.pacing.better_plan.return_value = better
-    needs_recovery = LayersEngine.rebalance(engine) is not None
-    assert needs_recovery == (by_nccl and has_new_routes) != (engine.pacing.present_plan is better)
+    engine.planner.better_plan.return_value = better
+    needs_recovery = PipelineEngine.rebalance(engine) is not None
+    assert needs_recovery == (by_nccl and has_new_routes) != (engine.planner.present_plan is better)

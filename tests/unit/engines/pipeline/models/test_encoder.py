@@ -41,5 +41,5 @@ def test_activations_travel_with_what_is_seen():
 
 def test_the_output_shares_the_embedding():
     layers = Layers(Encoder(SHAPE), seed=1)
-    assert layers.table.users[-1] == (0, 3)
-    assert layers.table.parameters[-1].uses == ((0, "token.weight"), (3, "logits.weight"))
+    assert layers.parameter_table.layers_by_unit[-1] == (0, 3)
+    assert layers.parameter_table.parameters[-1].uses == ((0, "token.weight"), (3, "logits.weight"))

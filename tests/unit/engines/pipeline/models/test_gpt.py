@@ -37,7 +37,7 @@ def test_no_token_sees_a_later_one():
 def test_names_and_initial_weights():
     layers = Layers(GPT(SHAPE), seed=1)
     assert layers.names == ("embedding", "blocks.0", "blocks.1", "head")
-    assert "blocks.1.attend.weight" in layers.table.shapes()
+    assert "blocks.1.attend.weight" in layers.parameter_table.shapes()
     block = layers.build(1)
     assert torch.all(block.norm_1.weight == 1)
     assert not block.attend.bias.any()
@@ -47,6 +47,6 @@ def test_names_and_initial_weights():
 
 def test_the_output_shares_the_embedding_when_told_to():
     apart, tied = Layers(GPT(SHAPE), seed=1), Layers(GPT(SHAPE.model_copy(update={"tied": True})), seed=1)
-    assert apart.table.users == ((0,), (1,), (2,), (3,))
-    assert tied.table.users == ((0,), (1,), (2,), (3,), (0, 3))
-    assert apart.table.num_elements - tied.table.num_elements == 256 * 32
+    assert apart.parameter_table.layers_by_unit == ((0,), (1,), (2,), (3,))
+    assert tied.parameter_table.layers_by_unit == ((0,), (1,), (2,), (3,), (0, 3))
+    assert apart.parameter_table.num_elements - tied.parameter_table.num_elements == 256 * 32

@@ -44,7 +44,9 @@ def test_loss_and_gradients_are_those_of_the_unmodified_model(kind, tmp_path):
     cut = WholeModel(layers)
     uncut = transformers.AutoModelForCausalLM.from_config(config).train()
     own = dict(uncut.named_parameters())
-    ours = {one.name: cut.stack[one.uses[0][0]].get_parameter(one.uses[0][1]) for one in layers.table.parameters}
+    ours = {
+        one.name: cut.stack[one.uses[0][0]].get_parameter(one.uses[0][1]) for one in layers.parameter_table.parameters
+    }
     assert own.keys() == ours.keys()
     for name, parameter in own.items():
         parameter.data.copy_(ours[name].data)

@@ -150,10 +150,10 @@ def test_a_plan_for_a_slow_member_is_whole_and_no_slower_than_one_that_ignores_i
     plain, plan = (make_plan(config, None, view, profile, how) for how in ({}, slow))
     assert [task.micro_batch for task in plan.tasks] == list(range(micro_batches))
     for task in plan.tasks:
-        assert task.legs[0].start == 0
-        assert task.legs[-1].stop == 6
-        for leg in task.legs:
-            assert set(range(leg.start, leg.stop)) <= set(plan.layers[leg.member])
+        assert task.segments[0].start == 0
+        assert task.segments[-1].stop == 6
+        for segment in task.segments:
+            assert set(range(segment.start, segment.stop)) <= set(plan.layers[segment.member])
     assert sorted(member for team in plan.teams for member in team) == sorted(
         member for members in plan.stages for member in members
     )

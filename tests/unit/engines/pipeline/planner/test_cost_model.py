@@ -176,7 +176,7 @@ def test_times_count_as_measured_until_they_reach_the_threshold():
     for times, learned in [(1.25, 1.25), (AT_ONCE.slow, 1.0)]:
         patient = replace(AT_ONCE, steps=3)
         agreed = add_reports(FRESH, 1, [timed("w0", 1), timed("w1", times)], patient)
-        assert agreed.paces["F0"] == (1.0, learned)
+        assert agreed.times_per_micro_batch["F0"] == (1.0, learned)
 
 
 def test_a_member_with_more_work_on_other_layers_is_not_slow():

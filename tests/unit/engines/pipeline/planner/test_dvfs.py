@@ -16,7 +16,7 @@ from elaswave.engines.pipeline.planner.dvfs import (
     profile_of,
 )
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.engines.pipeline.planner.timetable import step_time_function, timetable
+from elaswave.engines.pipeline.planner.timetable import make_timetable, step_time_function
 
 MANY = settings(max_examples=200, deadline=None)
 RANGE = tuple(range(500, 1201, 10))
@@ -143,7 +143,7 @@ def test_the_fill_of_a_pipeline_is_not_slowed_either(job, boost):
     config, view, profile = job
     plan = make_plan(config, None, view, profile)
     parallel = config.parallelism
-    table = timetable(
+    table = make_timetable(
         plan.tasks, plan.stages, profile.costs, parallel.schedule, len(view.members), parallel.virtual_stages
     )
     ends = step_time_function(table, plan.tasks, profile.costs)

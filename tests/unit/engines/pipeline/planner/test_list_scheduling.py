@@ -6,7 +6,13 @@ from support.planning import jobs
 
 from elaswave.base.kernels.library import SCHEDULING, load
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.engines.pipeline.planner.timetable import PipelineSimulation, legs_of, schedule_limits, simulate, ticks_of
+from elaswave.engines.pipeline.planner.timetable import (
+    PipelineSimulation,
+    schedule_limits,
+    segments_of,
+    simulate,
+    ticks_of,
+)
 
 
 @pytest.mark.skipif(load(SCHEDULING) is None, reason="the package was installed without a compiler")
@@ -17,9 +23,9 @@ def test_compiled_or_not_members_do_the_same_in_the_same_order(job):
     plan, parallel = make_plan(config, None, view, profile), config.parallelism
     ticks, _ = ticks_of(profile.costs)
     for members, stages in zip(plan.teams, plan.stages_by_team(), strict=True):
-        tasks = [task for task in plan.tasks if task.legs[0].member in members]
-        legs, early = legs_of(tasks, stages, members, ticks, parallel.virtual_stages)
+        tasks = [task for task in plan.tasks if task.segments[0].member in members]
+        segments, early = segments_of(tasks, stages, members, ticks, parallel.virtual_stages)
         rules = schedule_limits(parallel.schedule, stages, members, early, parallel.virtual_stages)
-        found = simulate(legs, len(members), rules)
-        assert found == PipelineSimulation(legs, len(members), rules).run()
-        assert len(found[1]) == 3 * len(legs.member)
+        found = simulate(segments, len(members), rules)
+        assert found == PipelineSimulation(segments, len(members), rules).run()
+        assert len(found[1]) == 3 * len(segments.member)

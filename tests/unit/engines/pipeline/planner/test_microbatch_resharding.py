@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
-from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, retask, route
+from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, remaining_tasks, route
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 
 
@@ -18,14 +18,18 @@ def test_exactly_what_is_missing_is_computed_again(job, data: st.DataObject) -> 
     plan = make_plan(config, None, view, profile)
     layers = st.sets(st.integers(0, profile.num_layers - 1))
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
-    tasks = retask(plan, missing, profile.costs)
+    tasks = remaining_tasks(plan, missing, profile.costs)
     found = {task.micro_batch: [k for a, b in task.missing for k in range(a, b)] for task in tasks}
     assert found == {micro_batch: sorted(layers) for micro_batch, layers in missing.items() if layers}
     assert list(found) == sorted(found)
     for task in tasks:
-        assert [k for leg in task.legs for k in range(leg.start, leg.stop)] == list(range(profile.num_layers))
-        assert all(set(range(leg.start, leg.stop)) <= set(plan.layers[leg.member]) for leg in task.legs)
-        assert all(first.member != second.member for first, second in pairwise(task.legs))
+        assert [k for segment in task.segments for k in range(segment.start, segment.stop)] == list(
+            range(profile.num_layers)
+        )
+        assert all(
+            set(range(segment.start, segment.stop)) <= set(plan.layers[segment.member]) for segment in task.segments
+        )
+        assert all(first.member != second.member for first, second in pairwise(task.segments))
         assert all(a < b for a, b in task.missing)
         assert all(first[1] < second[0] for first, second in pairwise(task.missing))
 
@@ -35,28 +39,28 @@ def test_a_step_of_which_everything_is_missing_is_the_planned_one(job) -> None:
     config, view, profile = job
     plan = make_plan(config, None, view, profile)
     everything = dict.fromkeys(range(config.micro_batches), range(profile.num_layers))
-    assert retask(plan, everything, profile.costs) == plan.tasks
+    assert remaining_tasks(plan, everything, profile.costs) == plan.tasks
 
 
 def test_what_is_missing_is_shared_evenly_whoever_had_it_before() -> None:
     plan = plan_of(range(4), [1.0] * 4, 12, stages=2)
-    tasks = retask(plan, dict.fromkeys([0, 2, 4, 6], range(4)), [1.0] * 4)
-    assert [[leg.member for leg in task.legs] for task in tasks] == [[0, 1], [2, 3], [0, 1], [2, 3]]
+    tasks = remaining_tasks(plan, dict.fromkeys([0, 2, 4, 6], range(4)), [1.0] * 4)
+    assert [[segment.member for segment in task.segments] for task in tasks] == [[0, 1], [2, 3], [0, 1], [2, 3]]
 
 
 def test_little_that_is_missing_counts_little() -> None:
     plan = plan_of(range(2), [1.0] * 10, 4)
-    tasks = retask(plan, {0: range(10), 1: [9], 2: [9], 3: range(10)}, [1.0] * 10)
-    assert [task.legs[0].member for task in tasks] == [0, 1, 1, 1]
+    tasks = remaining_tasks(plan, {0: range(10), 1: [9], 2: [9], 3: range(10)}, [1.0] * 10)
+    assert [task.segments[0].member for task in tasks] == [0, 1, 1, 1]
 
 
 @pytest.mark.parametrize("missing", [{4: [0]}, {0: [4]}, {0: [-1]}])
 def test_what_no_plan_contains_cannot_be_missing(missing: dict) -> None:
     with pytest.raises(ValueError, match="not in a plan of 4 layers"):
-        retask(plan_of(range(2), [1.0] * 4, 4), missing, [1.0] * 4)
+        remaining_tasks(plan_of(range(2), [1.0] * 4, 4), missing, [1.0] * 4)
 
 
-def test_a_leg_costs_what_is_wanted_of_it() -> None:
+def test_a_segment_costs_what_is_wanted_of_it() -> None:
     total = [0.0, 1.0, 3.0, 6.0, 10.0]
     assert pass_costs(0, 2, ((0, 4),), total) == (3, 3, 3)
     assert pass_costs(0, 2, ((2, 3),), total) == (3, 0, 0)
@@ -66,12 +70,12 @@ def test_a_leg_costs_what_is_wanted_of_it() -> None:
 
 def test_a_slow_member_of_a_stage_gets_less() -> None:
     tasks = route([(0, 2, 4)] * 6, [(0, 1), (2,)], [1.0] * 4, speeds=[1.0, 0.5, 1.0])
-    assert [task.legs[0].member for task in tasks] == [0, 0, 1, 0, 0, 1]
+    assert [task.segments[0].member for task in tasks] == [0, 0, 1, 0, 0, 1]
 
 
 def test_a_very_slow_member_gets_nothing_where_others_are_done_sooner_without_it() -> None:
     tasks = route([(0, 4)] * 6, [(0, 1, 2)], [1.0] * 4, speeds=[1.0, 0.1, 1.0])
-    assert [task.legs[0].member for task in tasks] == [0, 2, 0, 2, 0, 2]
+    assert [task.segments[0].member for task in tasks] == [0, 2, 0, 2, 0, 2]
 
 
 def test_layers_of_a_stage_without_members_are_refused() -> None:
@@ -96,12 +100,12 @@ def test_no_member_of_a_stage_has_more_than_one_micro_batch_more_than_another(
     costs = [1.0, 2.0, 4.0, 1.0, 3.0]
     load = dict.fromkeys(range(99), 0.0)
     for task in route(cuts, stages, costs):
-        for leg in task.legs:
-            load[leg.member] += sum(costs[leg.start : leg.stop])
+        for segment in task.segments:
+            load[segment.member] += sum(costs[segment.start : segment.stop])
     assert all(load[a] <= load[b] + sum(costs) for members in stages for a in members for b in members)
 
 
-def test_micro_batches_on_the_same_way_share_their_legs() -> None:
+def test_micro_batches_on_the_same_way_share_their_segments() -> None:
     """Thousands of micro-batches then need the time and the memory of a few."""
     tasks = route([(0, 2, 4)] * 6, [(0,), (1,)], [1.0] * 4)
-    assert len({id(task.legs) for task in tasks}) == 1
+    assert len({id(task.segments) for task in tasks}) == 1

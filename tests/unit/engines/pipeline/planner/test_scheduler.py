@@ -17,7 +17,9 @@ MANY = settings(max_examples=200, deadline=None)
 
 
 def computed(tasks: tuple[Task, ...]) -> list[tuple[int, int]]:
-    return [(task.micro_batch, i) for task in tasks for leg in task.legs for i in range(leg.start, leg.stop)]
+    return [
+        (task.micro_batch, i) for task in tasks for segment in task.segments for i in range(segment.start, segment.stop)
+    ]
 
 
 @MANY
@@ -28,8 +30,8 @@ def test_every_layer_of_every_micro_batch_is_computed_once(job):
     assert computed(plan.tasks) == [(i, k) for i in range(config.micro_batches) for k in range(profile.num_layers)]
     for task in plan.tasks:
         assert task.missing == ((0, profile.num_layers),)
-        assert all(leg.start < leg.stop for leg in task.legs)
-        assert all(first.member != second.member for first, second in pairwise(task.legs))
+        assert all(segment.start < segment.stop for segment in task.segments)
+        assert all(first.member != second.member for first, second in pairwise(task.segments))
 
 
 @MANY
@@ -46,9 +48,9 @@ def test_members_hold_what_their_stage_computes_in_their_team(job):
     assert sorted(place) == list(range(len(plan.worker_ids)))
     of_place = {}
     for task in plan.tasks:
-        assert len({place[leg.member][0] for leg in task.legs}) == 1
-        for leg in task.legs:
-            of_place.setdefault(place[leg.member], set()).update(range(leg.start, leg.stop))
+        assert len({place[segment.member][0] for segment in task.segments}) == 1
+        for segment in task.segments:
+            of_place.setdefault(place[segment.member], set()).update(range(segment.start, segment.stop))
     for member, layers in enumerate(plan.layers):
         assert set(layers) == of_place.get(place[member], set(layers))
         assert layers == tuple(sorted(layers))
@@ -100,11 +102,13 @@ def test_every_unit_is_in_one_bucket_whose_members_are_its_holders(job):
 
 @MANY
 @given(jobs())
-def test_micro_batches_are_those_of_the_legs(job):
+def test_micro_batches_are_those_of_the_segments(job):
     config, view, profile = job
     plan = make_plan(config, None, view, profile)
     for member, ids in enumerate(plan.micro_batches):
-        assert ids == tuple(t.micro_batch for t in plan.tasks if any(leg.member == member for leg in t.legs))
+        assert ids == tuple(
+            t.micro_batch for t in plan.tasks if any(segment.member == member for segment in t.segments)
+        )
 
 
 @MANY
@@ -136,7 +140,10 @@ def test_layers_in_fractions_and_other_teams_never_make_a_step_longer(job):
 def test_a_lone_survivor_does_everything(rank: int, fluid: bool):
     plan = plan_of([rank], [1.0] * 9, stages=3, virtual_stages=2, fluid=fluid)
     assert plan.layers == (tuple(range(9)),)
-    assert all([(leg.member, leg.start, leg.stop) for leg in task.legs] == [(0, 0, 9)] for task in plan.tasks)
+    assert all(
+        [(segment.member, segment.start, segment.stop) for segment in task.segments] == [(0, 0, 9)]
+        for task in plan.tasks
+    )
     assert [(bucket.units, bucket.members) for bucket in plan.buckets] == [(tuple(range(9)), (0,))]
 
 
@@ -168,21 +175,21 @@ def test_a_micro_batch_stays_in_one_replica_of_a_full_grid():
     plan = plan_of(range(12), [1.0] * 8, 8, stages=4)
     for task in plan.tasks:
         replica = task.micro_batch % 3
-        assert [leg.member for leg in task.legs] == [4 * replica + stage for stage in range(4)]
+        assert [segment.member for segment in task.segments] == [4 * replica + stage for stage in range(4)]
 
 
 def test_a_stage_keeps_a_micro_batch_in_all_its_chunks():
     plan = plan_of([0, 1, 2, 3, 4], [1.0] * 9, 8, stages=2, virtual_stages=3)
     for task in plan.tasks:
-        assert len({leg.member for leg in task.legs}) == 2
-        assert len(task.legs) == 6
+        assert len({segment.member for segment in task.segments}) == 2
+        assert len(task.segments) == 6
 
 
 def test_a_shared_layer_is_summed_by_both_neighbours():
     plan = plan_of(range(6), [1.0] * 10, 32, stages=3, fluid=True)
     assert plan.layers[:3] == ((0, 1, 2, 3), (3, 4, 5, 6), (6, 7, 8, 9))
     assert {bucket.units: bucket.members for bucket in plan.buckets}[(3,)] == (0, 1, 3, 4)
-    assert len({task.legs[0].stop for task in plan.tasks}) == 2
+    assert len({task.segments[0].stop for task in plan.tasks}) == 2
 
 
 def test_fluid_cuts_are_not_taken_where_they_do_not_help():

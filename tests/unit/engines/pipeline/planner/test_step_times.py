@@ -8,15 +8,15 @@ from support.planning import config_of, model_of, plan_of, view_of
 
 from elaswave.config import Schedule
 from elaswave.engines.pipeline.planner import scheduler
-from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, retask, route
+from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, remaining_tasks, route
 from elaswave.engines.pipeline.planner.pipeline_resharding import memory_limit_of
 from elaswave.engines.pipeline.planner.scheduler import make_plan, step_time
 from elaswave.engines.pipeline.planner.timetable import (
     PipelineSimulation,
     end_of,
-    legs_of,
     plan_timetable,
     schedule_limits,
+    segments_of,
     simulate,
     step_time_function,
     ticks_of,
@@ -81,20 +81,20 @@ def test_what_is_left_of_a_step_runs_alike_with_and_without_the_compiled_simulat
     random = Random(seed)
     layers = range(profile.num_layers)
     missing = {task.micro_batch: random.sample(layers, random.choice((1, 2, len(layers)))) for task in plan.tasks}
-    tasks = retask(plan, missing, profile.costs)
+    tasks = remaining_tasks(plan, missing, profile.costs)
     ticks, _ = ticks_of(profile.costs)
     for members, stages in zip(plan.teams, plan.stages_by_team(), strict=True):
-        team_tasks = [task for task in tasks if task.legs[0].member in members]
-        legs, early = legs_of(team_tasks, stages, members, ticks, parallel.virtual_stages)
+        team_tasks = [task for task in tasks if task.segments[0].member in members]
+        segments, early = segments_of(team_tasks, stages, members, ticks, parallel.virtual_stages)
         rules = schedule_limits(parallel.schedule, stages, members, early, parallel.virtual_stages)
-        assert PipelineSimulation(legs, len(members), rules).run() == simulate(legs, len(members), rules)
+        assert PipelineSimulation(segments, len(members), rules).run() == simulate(segments, len(members), rules)
 
     table = plan_timetable(plan, tasks, profile.costs, parallel.schedule, parallel.virtual_stages)
     assert step_time_function(table, tasks, profile.costs)([1.0] * len(view.members)) == table.finish
     total = [sum(profile.costs[:bound]) for bound in range(len(layers) + 1)]
     for member, busy in enumerate(table.busy):
-        legs = [(leg, task.missing) for task in tasks for leg in task.legs if leg.member == member]
-        assert busy == sum(sum(pass_costs(leg.start, leg.stop, ranges, total)) for leg, ranges in legs)
+        segments = [(segment, task.missing) for task in tasks for segment in task.segments if segment.member == member]
+        assert busy == sum(sum(pass_costs(segment.start, segment.stop, ranges, total)) for segment, ranges in segments)
         of_team = plan_timetable(plan, tasks, profile.costs, parallel.schedule, parallel.virtual_stages, member)
         assert of_team.ops[member] == table.ops[member]
         assert {other for other, _ in of_team.order} <= set(plan.teams[plan.team_of()[member]])
@@ -104,9 +104,9 @@ def test_a_step_too_large_to_simulate_takes_as_long_as_the_work_of_its_busiest_m
     costs = [1.0, 2.0, 4.0]
     plan = plan_of(range(2), costs, 4, stages=2)
     parallel = config_of(stages=2).parallelism
-    monkeypatch.setattr(scheduler, "UNEVEN_LEGS_SIMULATED_MAX", 8)
+    monkeypatch.setattr(scheduler, "UNEVEN_SEGMENTS_SIMULATED_MAX", 8)
     assert step_time(plan, parallel, costs, {"w0": 2.0}) > 4 * 3 * 3.0 * 2.0
-    monkeypatch.setattr(scheduler, "UNEVEN_LEGS_SIMULATED_MAX", 7)
+    monkeypatch.setattr(scheduler, "UNEVEN_SEGMENTS_SIMULATED_MAX", 7)
     assert step_time(plan, parallel, costs, {"w0": 2.0}) == 4 * 3 * 3.0 * 2.0
     assert step_time(plan, parallel, [cost / 64 for cost in costs], {}) == 4 * 3 * 4.0 / 64
 
@@ -116,8 +116,8 @@ def test_a_large_step_is_one_team_only_if_smaller_ones_have_no_room(monkeypatch)
     view = view_of([0, 1, 2, 3, 4])
     profile = replace(model_of([1.0] * 5), unit_elements=(2**26,) * 5)
 
-    def number_of_teams(legs_max, limit_gib=0.0):
-        monkeypatch.setattr(scheduler, "LEGS_SIMULATED_MAX", legs_max)
+    def number_of_teams(segments_max, limit_gib=0.0):
+        monkeypatch.setattr(scheduler, "SEGMENTS_SIMULATED_MAX", segments_max)
         return len(make_plan(config, None, view, replace(profile, limit_gib=limit_gib)).teams)
 
     assert (number_of_teams(33), number_of_teams(32), number_of_teams(32, limit_gib=2.0)) == (1, 2, 1)
@@ -163,7 +163,7 @@ def test_a_slow_member_gives_away_no_more_layers_than_the_others_have_room_for()
 def test_members_move_to_another_replica_only_if_that_is_worth_it(monkeypatch):
     def ranks_of_teams(worth_moving):
         monkeypatch.setattr(scheduler, "WORTH_MOVING", worth_moving)
-        monkeypatch.setattr(scheduler, "LEGS_SIMULATED_MAX", 0)
+        monkeypatch.setattr(scheduler, "SEGMENTS_SIMULATED_MAX", 0)
         return plan_of([0, 1, 4, 5], [1.0] * 16, 32, stages=4, fluid=True).stages
 
     assert ranks_of_teams(0.5) == ((0, 2), (1, 3), (), ())
@@ -200,11 +200,11 @@ def test_a_policy_with_a_schedule_of_its_own_changes_only_that_setting():
 
 def test_a_layer_of_a_single_tick_is_computed_backward_too():
     plan = plan_of(range(2), [1.0] * 2, 2, stages=2)
-    legs, early = legs_of(plan.tasks, plan.stages, [0, 1], [1, 1], 1)
+    segments, early = segments_of(plan.tasks, plan.stages, [0, 1], [1, 1], 1)
     rules = schedule_limits(Schedule.SPLIT, plan.stages, [0, 1], early, 1)
-    assert len(PipelineSimulation(legs, 2, rules).run()[1]) == 3 * 4
+    assert len(PipelineSimulation(segments, 2, rules).run()[1]) == 3 * 4
 
 
-def test_legs_are_early_only_in_a_group_that_has_a_later_round():
+def test_segments_are_early_only_in_a_group_that_has_a_later_round():
     tasks = route([(0, 1, 2, 3, 4)] * 2 + [(0, 2, 4, 4, 4)] * 2, [(0,), (1,)], [1.0] * 4)
-    assert legs_of(tasks, [(0,), (1,)], [0, 1], [1] * 4, 2)[1] == {(0, 0): 2, (1, 0): 2}
+    assert segments_of(tasks, [(0,), (1,)], [0, 1], [1] * 4, 2)[1] == {(0, 0): 2, (1, 0): 2}

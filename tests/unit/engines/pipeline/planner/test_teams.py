@@ -9,10 +9,10 @@ from support.planning import model_of, plan_of
 
 from elaswave.engines.pipeline.planner import microbatch_resharding, scheduler
 from elaswave.engines.pipeline.planner.microbatch_resharding import (
-    CROWDING_MAX,
-    lending_teams,
+    OVERLOAD_MAX,
+    regrouped_teams,
+    remaining_tasks,
     replica_teams,
-    retask,
     route,
 )
 from elaswave.engines.pipeline.planner.pipeline_resharding import (
@@ -37,10 +37,10 @@ def members_of(team):
 @pytest.mark.parametrize(("stages", "size"), [(2, 6), (3, 6), (4, 7)])
 def test_everybody_is_in_one_team_and_nobody_has_too_many_layers_unless_all_are_one_team(stages, size):
     for ranks in remains_of_grid(size):
-        for teams in (replica_teams(ranks, stages), *lending_teams(ranks, stages)):
+        for teams in (replica_teams(ranks, stages), *regrouped_teams(ranks, stages)):
             assert sorted(member for team in teams for member in members_of(team)) == list(range(len(ranks)))
             busiest = [max(map(len, team)) / len(members_of(team)) for team in teams]
-            assert len(teams) == 1 or max(busiest) <= CROWDING_MAX / stages
+            assert len(teams) == 1 or max(busiest) <= OVERLOAD_MAX / stages
 
 
 @pytest.mark.parametrize(
@@ -58,9 +58,9 @@ def test_a_replica_works_alone_if_it_can_and_else_with_the_one_that_suits_it_bes
 
 @pytest.mark.parametrize(("stages", "size"), [(3, 8), (4, 8)])
 def test_lending_makes_whole_or_equal_replicas_and_moves_as_few_members_as_it_can(stages, size, monkeypatch):
-    monkeypatch.setattr(microbatch_resharding, "CROWDING_MAX", stages)
+    monkeypatch.setattr(microbatch_resharding, "OVERLOAD_MAX", stages)
     for ranks in remains_of_grid(size)[::3]:
-        whole, equal = lending_teams(ranks, stages)
+        whole, equal = regrouped_teams(ranks, stages)
         sizes = [sorted((len(members_of(team)) for team in teams), reverse=True) for teams in (whole, equal)]
         assert len(whole) == len(equal) == -(-len(ranks) // stages)
         assert set(sizes[0][:-1]) <= {stages}
@@ -82,27 +82,29 @@ def test_lending_makes_whole_or_equal_replicas_and_moves_as_few_members_as_it_ca
     ],
 )
 def test_a_lent_member_keeps_its_stage_if_that_is_free(ranks, team):
-    assert lending_teams(ranks, 4)[0] == (team,)
+    assert regrouped_teams(ranks, 4)[0] == (team,)
 
 
 @pytest.mark.parametrize("paces", [(1.0, 1.0), (1.0, 1.5, 4.0), (0.5, 0.25, 0.25), (3.0, 1.0)])
-def test_no_other_shares_of_teams_end_earlier(paces):
+def test_no_other_shares_of_teams_end_earlier(times_per_micro_batch):
     def end(shares):
-        return max(share * pace for share, pace in zip(shares, paces, strict=True))
+        return max(
+            share * micro_batch_time for share, micro_batch_time in zip(shares, times_per_micro_batch, strict=True)
+        )
 
     for count in range(8):
-        shares = microbatch_resharding.team_shares(count, paces)
-        every = [other for other in product(range(count + 1), repeat=len(paces)) if sum(other) == count]
+        shares = microbatch_resharding.team_shares(count, times_per_micro_batch)
+        every = [other for other in product(range(count + 1), repeat=len(times_per_micro_batch)) if sum(other) == count]
         assert shares in every
         assert end(shares) == min(map(end, every))
-        ids = microbatch_resharding.deal_ids(shares)
+        ids = microbatch_resharding.micro_batches_by_team(shares)
         assert tuple(map(len, ids)) == shares
         assert sorted(micro_batch for team_ids in ids for micro_batch in team_ids) == list(range(count))
 
 
 def test_work_goes_to_the_team_that_has_least_for_its_size():
-    assert microbatch_resharding.deal([0.25] * 6, [2, 0, 1]) == [0, 2, 0, 0, 2, 0]
-    assert microbatch_resharding.deal([4.0, 1.0, 1.0, 1.0, 1.0, 1.0], [1, 1]) == [0, 1, 1, 1, 1, 0]
+    assert microbatch_resharding.assign_to_teams([0.25] * 6, [2, 0, 1]) == [0, 2, 0, 0, 2, 0]
+    assert microbatch_resharding.assign_to_teams([4.0, 1.0, 1.0, 1.0, 1.0, 1.0], [1, 1]) == [0, 1, 1, 1, 1, 0]
 
 
 def test_a_micro_batch_goes_to_the_member_that_is_done_with_it_first():
@@ -111,14 +113,14 @@ def test_a_micro_batch_goes_to_the_member_that_is_done_with_it_first():
     cuts = [(0, 1, 2, 3), (0, 2, 3, 3), (0, 1, 1, 3), (0, 3, 3, 3)] * 4
     loads = dict.fromkeys((3, 0, 1, 4), 0.0)
     for task in route(cuts, [range(5), (5,)], costs, [*speeds, 1.0]):
-        legs = [leg for leg in task.legs if leg.member != 5]
-        work = 3 * sum(sum(costs[leg.start : leg.stop]) for leg in legs)
+        segments = [segment for segment in task.segments if segment.member != 5]
+        work = 3 * sum(sum(costs[segment.start : segment.stop]) for segment in segments)
         first = min(loads, key=lambda member: loads[member] + work / speeds[member])
-        assert {leg.member for leg in legs} == {first}
+        assert {segment.member for segment in segments} == {first}
         loads[first] += work / speeds[first]
 
 
-def test_empty_chunks_are_skipped_and_neighbours_on_one_stage_are_one_leg():
+def test_empty_chunks_are_skipped_and_neighbours_on_one_stage_are_one_segment():
     assert microbatch_resharding.path_through((0, 1, 3, 3, 4, 6), 2) == ((0, 0, 1), (1, 1, 4), (0, 4, 6))
     assert microbatch_resharding.path_through((0, 0, 2, 2, 5), 2) == ((1, 0, 5),)
 
@@ -128,7 +130,7 @@ def test_what_is_missing_is_weighed_by_costs_and_speeds():
     missing = {0: [0, 1], 1: [1], 2: [], 3: [1]}
 
     def members(*arguments):
-        return [task.legs[0].member for task in retask(plan, missing, *arguments)]
+        return [task.segments[0].member for task in remaining_tasks(plan, missing, *arguments)]
 
     assert members([1.0, 1.0]) == [0, 1, 1]
     assert members([1.0, 1.0], [1.0, 0.25]) == [0, 0, 0]
@@ -140,7 +142,7 @@ def test_a_step_of_which_all_is_missing_is_the_planned_one_in_teams_of_any_size(
     costs = [1.0] * 10
     plan = plan_of([0, 1, 2, 3, 4, 6, 7, 8], costs, 16, stages=3, fluid=True)
     assert len(plan.teams) > 1
-    assert retask(plan, dict.fromkeys(range(16), range(10)), costs) == plan.tasks
+    assert remaining_tasks(plan, dict.fromkeys(range(16), range(10)), costs) == plan.tasks
 
 
 def test_a_layer_needs_room_for_all_weights_that_it_uses():
@@ -196,13 +198,13 @@ def test_the_larger_cuts_of_a_fraction_are_spread_over_the_step():
 
 def test_what_is_missing_is_dealt_to_teams_by_all_the_work_that_it_needs():
     plan = plan_of(range(4), [1.0, 1.0], 4, stages=2, fluid=True)
-    tasks = retask(plan, {0: [0, 1], 1: [1], 2: [1], 3: [1]}, [8.0, 1.0])
-    assert [plan.team_of()[task.legs[0].member] for task in tasks] == [0, 1, 1, 1]
+    tasks = remaining_tasks(plan, {0: [0, 1], 1: [1], 2: [1], 3: [1]}, [8.0, 1.0])
+    assert [plan.team_of()[task.segments[0].member] for task in tasks] == [0, 1, 1, 1]
 
 
 def test_workers_are_lent_also_in_steps_too_large_to_simulate_all_of_them_as_one_team(monkeypatch):
     """Of six workers in four stages, only two teams of three are an alternative to one team."""
     arguments = (range(6), [1.0] * 12, 8)
     assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]
-    monkeypatch.setattr(scheduler, "LEGS_SIMULATED_MAX", 0)
+    monkeypatch.setattr(scheduler, "SEGMENTS_SIMULATED_MAX", 0)
     assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]

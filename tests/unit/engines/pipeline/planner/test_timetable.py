@@ -10,24 +10,24 @@ from hypothesis import strategies as st
 from support.planning import jobs, plan_of, replay, wanted
 
 from elaswave.config import Schedule
-from elaswave.engines.pipeline.planner.microbatch_resharding import retask
+from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.plan import Plan, Task
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.engines.pipeline.planner.timetable import (
     DIGITS,
     Op,
     Timetable,
+    make_timetable,
     plan_timetable,
     schedule_limits,
     step_time_function,
     ticks_of,
-    timetable,
 )
 
 
 def table(plan: Plan, schedule: Schedule, costs=None, tasks=None, virtual_stages=1) -> Timetable:
     tasks = plan.tasks if tasks is None else tasks
-    costs = costs or [1.0] * plan.tasks[0].legs[-1].stop
+    costs = costs or [1.0] * plan.tasks[0].segments[-1].stop
     return plan_timetable(plan, tasks, costs, schedule, virtual_stages)
 
 
@@ -40,12 +40,14 @@ def idle(found: Timetable) -> float:
 
 
 def most_at_once(tasks: tuple[Task, ...], found: Timetable, kinds: str) -> list[int]:
-    """Per member the most legs between the begin of a forward and the last of their operations that is of `kinds`."""
+    """Per member the most segments between the start of their forward and their last operation of `kinds`."""
     held, most = [0] * len(found.ops), [0] * len(found.ops)
-    final = {(micro_batch, leg): kind for task in tasks for kind, micro_batch, leg in wanted(task) if kind in kinds}
+    final = {
+        (micro_batch, segment): kind for task in tasks for kind, micro_batch, segment in wanted(task) if kind in kinds
+    }
 
     def visit(member: int, op: Op) -> None:
-        last = final[op.micro_batch, op.leg]
+        last = final[op.micro_batch, op.segment]
         held[member] += (op.kind == "F" and last != "F") - (op.kind == last != "F")
         most[member] = max(most[member], held[member])
 
@@ -60,14 +62,14 @@ def test_every_operation_is_run_once_and_nobody_waits_for_ever(job, data):
     plan, parallel = make_plan(config, None, view, profile), config.parallelism
     layers = st.lists(st.integers(0, profile.num_layers - 1), unique=True)
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
-    for tasks in plan.tasks, retask(plan, missing, profile.costs):
+    for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs):
         found = table(plan, parallel.schedule, profile.costs, tasks, parallel.virtual_stages)
         assert sorted(replay(tasks, found.ops)) == sorted(key for task in tasks for key in wanted(task))
-        legs = {(task.micro_batch, i): leg for task in tasks for i, leg in enumerate(task.legs)}
+        segments = {(task.micro_batch, i): segment for task in tasks for i, segment in enumerate(task.segments)}
         for member, ops in enumerate(found.ops):
             for op in ops:
-                leg = legs[op.micro_batch, op.leg]
-                assert (leg.member, leg.start, leg.stop) == (member, op.start, op.stop)
+                segment = segments[op.micro_batch, op.segment]
+                assert (segment.member, segment.start, segment.stop) == (member, op.start, op.stop)
 
 
 @settings(max_examples=200, deadline=None)
@@ -78,11 +80,11 @@ def test_no_more_is_held_than_a_full_grid_would(job, data):
     if parallel.schedule is Schedule.GPIPE:
         return
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), st.just([0])))
-    for tasks in plan.tasks, retask(plan, missing, profile.costs):
+    for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs):
         found = table(plan, parallel.schedule, profile.costs, tasks, parallel.virtual_stages)
         waiting, held = most_at_once(tasks, found, "FI"), most_at_once(tasks, found, "FIW")
         for team, stages in enumerate(plan.stages_by_team()):
-            mine = [task for task in tasks if task.legs[0].member in plan.teams[team]]
+            mine = [task for task in tasks if task.segments[0].member in plan.teams[team]]
             for member, (to_wait, to_hold) in caps_of(stages, mine, parallel.virtual_stages).items():
                 assert waiting[member] <= to_wait
                 assert held[member] <= to_hold
@@ -91,10 +93,12 @@ def test_no_more_is_held_than_a_full_grid_would(job, data):
 
 
 def caps_of(stages, tasks: list[Task], virtual_stages: int) -> dict[int, tuple[int, int]]:
-    """By member of a team how many legs may wait for their `I` and be held: what a full grid needs, to its scale."""
+    """By member, how many segments may wait for their `I` and be held: what a full grid needs, to its scale."""
     live = [members for members in stages if members]
     largest = max(map(len, live))
-    counts = Counter((leg.member, i // (len(live) * largest)) for i, task in enumerate(tasks) for leg in task.legs)
+    counts = Counter(
+        (segment.member, i // (len(live) * largest)) for i, task in enumerate(tasks) for segment in task.segments
+    )
     caps = {}
     for stage, members in enumerate(live):
         limits = [len(live) - stage, len(live)]
@@ -183,7 +187,7 @@ def test_virtual_stages_divide_the_bubble():
 
 def test_only_forwards_below_the_lowest_missing_layer_and_no_weights_between():
     plan = plan_of(range(4), [1.0] * 8, 2, stages=4)
-    tasks = retask(plan, {1: [2, 7]}, [1.0] * 8)
+    tasks = remaining_tasks(plan, {1: [2, 7]}, [1.0] * 8)
     found = table(plan, Schedule.SPLIT, tasks=tasks)
     assert [words(ops, "FIW") for ops in found.ops] == ["F1", "F1 I1 W1", "F1 I1", "F1 I1 W1"]
     assert found.busy == (2.0, 2 + 2 + 1, 2 + 2, 2 + 2 + 1)
@@ -205,7 +209,7 @@ def test_a_full_grid_with_virtual_stages_runs_megatrons_interleaved_order(depth,
         for kind, order in (("F", chunks), ("I", chunks[::-1])):
             expected = [(micro_batch, chunk) for group in groups for chunk in order for micro_batch in group]
             if kind == "F" or stage == depth - 1:
-                assert [(op.micro_batch, op.leg // depth) for op in ops if op.kind == kind] == expected
+                assert [(op.micro_batch, op.segment // depth) for op in ops if op.kind == kind] == expected
     warmups = [2 * (depth - stage - 1) + (virtual_stages - 1) * depth + 1 for stage in range(depth)]
     members = list(range(depth))
     rules = schedule_limits(Schedule.SPLIT, plan.stages, members, {}, virtual_stages)
@@ -236,7 +240,7 @@ def test_without_further_word_there_are_no_virtual_stages():
     plan, costs = plan_of(range(3), [1.0] * 3, 6, stages=3), [1.0] * 3
     expected = table(plan, Schedule.ONE_F_ONE_B)
     assert plan_timetable(plan, plan.tasks, costs, Schedule.ONE_F_ONE_B) == expected
-    assert timetable(plan.tasks, plan.stages, costs, Schedule.ONE_F_ONE_B, 3) == expected
+    assert make_timetable(plan.tasks, plan.stages, costs, Schedule.ONE_F_ONE_B, 3) == expected
 
 
 def test_a_team_that_has_nothing_to_do_again_is_done_at_once_with_virtual_stages_too():
