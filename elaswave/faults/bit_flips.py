@@ -90,8 +90,10 @@ def _copies(job: "PipelineEngine") -> list[Region]:
     Copies of a new layout are not waited for: others send them when they have their own shards, which may be after a
     reduction that waits for this worker.
     """
+    from elaswave.engines.pipeline.migration import MigrationState
+
     for held in job.state.kept_shards():
-        if not job.migration.is_pending:
+        if job.migration.state is MigrationState.VERIFIED:
             held.snapshots.finish()
         regions = [
             Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)

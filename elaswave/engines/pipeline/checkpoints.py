@@ -14,6 +14,7 @@ from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.core.checkpoints import writers_of
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.build import began_with_config_rates
+from elaswave.engines.pipeline.migration import MigrationState
 from elaswave.engines.pipeline.sharded_state import ShardedState
 from elaswave.state.checkpoint.manifests import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
@@ -107,7 +108,9 @@ class ShardSaver:
         step = self._member.step
         timeout_s = checkpoints.stop_estimate.timeout_s / 2
         has_started = checkpoints.started_step == step or self._arriving is not None
-        if not checkpoints.are_on or step < 1 or has_started or self._state.migration.is_pending:
+        if not checkpoints.are_on or step < 1 or has_started:
+            return
+        if self._state.migration.state is not MigrationState.VERIFIED:
             return
         checkpoints.wait(timeout_s)
         if self.is_busy:

@@ -24,7 +24,7 @@ from elaswave.engines.pipeline.execution.executor import Executor, MarkPart, Ope
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.join_memory import await_room
-from elaswave.engines.pipeline.migration import Migration, make_thread
+from elaswave.engines.pipeline.migration import Migration, MigrationState, make_thread
 from elaswave.engines.pipeline.online_planner import OnlinePlanner
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
@@ -436,7 +436,7 @@ class PipelineEngine(Engine):
 
         If the state was resharded after the last step, this also checks its digests, as the next step would have.
         """
-        if self.migration.is_pending:
+        if self.migration.state is not MigrationState.VERIFIED:
             self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
         self.shards.snapshots.finish()
 

@@ -1,13 +1,44 @@
-"""Moves state into a new layout in the background, as it isn't needed until the step is reduced and updated.
+"""Asynchronous migration: optimizer state moves into a new layout while the interrupted step is computed.
 
-ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking migration": weights come first and are waited for; master
-weights and optimizer state are sent while the interrupted step is computed.
+After a failure, workers get other layers and other ZeRO shards. Waiting for all of that state would stall the job. But
+a layer needs only its weights to be computed, and `restore` has fetched those. Master weights and optimizer state are
+first needed for the update, so they travel meanwhile (ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking
+migration"):
+
+    training    | weights |  forward and backward passes  | reduce | vote | update
+    migration             |  pack, send, receive, unpack ........> | digests are compared
+
+Each worker has one `Migration` for each recovery. It passes these states, and never goes back:
+
+    NEW -----------+
+     |  main       |    the first `progress` posts the receives
+    PACKING        |
+     |  background |    `_pack` has filled the send buffers
+    PACKED         |
+     |  main       |    `progress` posts the sends
+    IN_FLIGHT      |
+     |  main       |    `progress` finds all messages complete
+    UNPACKING <----+    a shard that is filled already, as from a checkpoint, comes here at once
+     |  main            `progress` finds that the background thread has filled the shard
+    ARRIVED
+     |  main            `mark_verified`, when the workers have compared the digests of their new shards
+    VERIFIED
+
+The state needs no lock: the background thread only changes PACKING to PACKED, and the main thread changes nothing while
+that thread is packing. The main thread packs by itself if nothing has to be copied. In `await_shard` it also takes over
+all tasks that the background thread has not begun, and blocks until ARRIVED.
+
+If another worker fails, `abandon` stops the tasks and leaves the state as it is. The old layout has only been read, so
+the next recovery starts from it again.
+
+Read next: `restore` makes the migration, `state.zero.remap` moves the bytes, and `sharded_state` verifies the result.
 """
 
 import os
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from enum import IntEnum, auto
 from typing import TYPE_CHECKING
 
 import torch
@@ -75,6 +106,18 @@ class TaskQueue:
         return left[::-1]
 
 
+class MigrationState(IntEnum):
+    """The states of a `Migration`, in the order in which it passes them; the module's docstring has a drawing."""
+
+    NEW = auto()  # no message is posted yet
+    PACKING = auto()  # the receives are posted, and what other workers need is being copied into send buffers
+    PACKED = auto()  # the send buffers are complete
+    IN_FLIGHT = auto()  # all sends and receives are posted
+    UNPACKING = auto()  # all messages are complete, and the new shard is being filled
+    ARRIVED = auto()  # this worker has its new shard
+    VERIFIED = auto()  # the digests of all workers' new shards add up to that of the old state
+
+
 class Migration:
     """One worker's part in the transfer of the state into a new layout.
 
@@ -90,7 +133,9 @@ class Migration:
         is_join: workers join a healthy job. The next version then gets its memory only once the old layout is freed.
 
     Attributes:
-        is_pending: the shard is not complete yet, or not proved complete on all members.
+        state: how far the transfer has come.
+        digest: the digest of the new shard, once it is unpacked.
+        waited_s: the seconds for which training has waited for this migration.
     """
 
     def __init__(
@@ -116,18 +161,18 @@ class Migration:
         self._sums_remap = sums_remap
         self._sums_target = sums_target
         self._kept_snapshots = kept_snapshots
-        self.is_pending = True
+        self.state = MigrationState.NEW
         self.digest = 0
         self.waited_s = 0.0
-        self._has_begun = False
-        self._is_packed = False
-        self._is_sent = False
-        self._is_unpacking = False
-        self._has_arrived = False
         self._tasks = TaskQueue(thread)
         self._to_copy = list[Task]()
         self._prefault_queue = TaskQueue(thread)  # touches new pages; separate, as the shard needn't wait for that
         self._to_prefault = [] if is_join else shards.prefault_tasks()
+
+    @property
+    def _remap(self) -> Remap:
+        assert self._shard_remap is not None, "only a shard that is still to be filled has a transfer"
+        return self._shard_remap
 
     def progress(self) -> None:
         """Start the transfer, or handle what has arrived; doesn't wait.
@@ -135,48 +180,48 @@ class Migration:
         Background copying starts only at the second call, when all members compute: while the pipeline fills, a delay
         on one worker holds up all.
         """
-        if not self._has_begun:
+        if self.state is MigrationState.NEW:
             self._begin()
-        elif not self._has_arrived and self._advance():
+        elif self.state < MigrationState.ARRIVED and self._advance():
             self._complete()
 
     def _begin(self) -> None:
         """Post the receives for the new shard, and send what others need, or have it packed in the background first."""
-        self._has_begun = True
-        if self._shard_remap is not None:
-            self._shard_remap.post_receives()
-            if self._shard_remap.is_contiguous:
-                self._pack()
-                self._send()
-            else:
-                self._tasks.add(self._pack)
-            self._to_copy = self._shard_remap.local_copies()
+        if self._shard_remap is None:  # the shard is filled already
+            self.state = MigrationState.UNPACKING
+            return
+        self.state = MigrationState.PACKING  # before the background thread can set PACKED
+        self._shard_remap.post_receives()
+        if self._shard_remap.is_contiguous:
+            self._pack()
+            self._send_if_packed()
+        else:
+            self._tasks.add(self._pack)
+        self._to_copy = self._shard_remap.local_copies()
 
     def _advance(self) -> bool:
-        """Start the work that can start, without waiting, and return whether the own shard is filled."""
+        """Start the work that can start, without waiting, and return whether this worker's new shard is filled."""
         self._start_tasks()
-        if self._shard_remap is None:
-            return True
-        self._send()
-        if self._is_sent and not self._is_unpacking and self._shard_remap.is_ready:
-            self._is_unpacking = True
+        self._send_if_packed()
+        if self.state is MigrationState.IN_FLIGHT and self._remap.is_ready:
+            self.state = MigrationState.UNPACKING
             self._tasks.add(self._unpack)
-        return self._is_unpacking and self._tasks.is_done
+        return self.state is MigrationState.UNPACKING and self._tasks.is_done
 
     def await_shard(self) -> None:
-        """Wait for the shard, and start to copy it to its holders. After PeerLost, the old layout is as it was."""
-        if self._has_arrived:
+        """Wait for the new shard, and start to send its snapshots. After PeerLost, the old layout is as it was."""
+        if self.state >= MigrationState.ARRIVED:
             return
         start = SYSTEM.monotonic()
-        if not self._has_begun:
+        if self.state is MigrationState.NEW:
             self._begin()
         self._start_tasks()
-        if self._shard_remap is not None:
-            self._tasks.finish(self._send_and_poll)
-            self._send()
-            if not self._is_unpacking:
-                self._shard_remap.wait()
-                self._unpack()
+        self._tasks.finish(self._send_and_poll)
+        self._send_if_packed()
+        if self.state is not MigrationState.UNPACKING:
+            self._remap.wait()
+            self.state = MigrationState.UNPACKING
+            self._unpack()
         self._complete()
         self.waited_s += SYSTEM.monotonic() - start
 
@@ -186,6 +231,10 @@ class Migration:
         start = SYSTEM.monotonic()
         self._prefault_queue.finish()
         self.waited_s += SYSTEM.monotonic() - start
+
+    def mark_verified(self) -> None:
+        """Record that the new shards of all workers have the right digest; this worker's shard has arrived before."""
+        self.state = MigrationState.VERIFIED
 
     def abandon(self) -> None:
         """Abandon the transfer after a member has failed. No background work writes any more when this returns."""
@@ -201,28 +250,22 @@ class Migration:
 
     def _pack(self) -> None:
         """Copy the parts that other workers need into their send buffers."""
-        assert self._shard_remap is not None
-        self._shard_remap.pack()
-        self._is_packed = True
+        self._remap.pack()
+        self.state = MigrationState.PACKED
 
-    def _send(self) -> None:
-        """Send the packed parts once; do nothing while they are still being packed."""
-        assert self._shard_remap is not None
-        if self._is_packed and not self._is_sent:
-            self._is_sent = True
-            self._shard_remap.send()
+    def _send_if_packed(self) -> None:
+        if self.state is MigrationState.PACKED:
+            self.state = MigrationState.IN_FLIGHT
+            self._remap.send()
 
     def _send_and_poll(self) -> None:
-        assert self._shard_remap is not None
-        self._send()
-        self._shard_remap.poll()
+        self._send_if_packed()
+        self._remap.poll()
 
     def _unpack(self) -> None:
         """Put the received parts into the new shard, make it the optimizer's state, and compute its digest."""
-        assert self._shard_remap is not None
         assert self._scalars is not None
-        self._is_unpacking = True
-        self._shard_remap.unpack()
+        self._remap.unpack()
         self._new_shards.optimizer.adopt(self._version, self._scalars)
         self.digest = self._new_shards.digest(self._new_shards.index, self._version)
 
@@ -233,7 +276,7 @@ class Migration:
         # The transfer and its finished tasks would keep the old layout in memory until the next recovery.
         self._tasks.finish()
         self._shard_remap = None
-        self._has_arrived = True
+        self.state = MigrationState.ARRIVED
         self._new_shards.snapshots.start_state(self._new_shards.optimizer.state(), skipped=self._kept_snapshots)
 
     def take_sums(self) -> torch.Tensor | None:

@@ -19,7 +19,7 @@ from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import Scalars, ShardSlot
 from elaswave.config import Snapshot, SnapshotMode
 from elaswave.engines.pipeline.execution.stage import Stage
-from elaswave.engines.pipeline.migration import Migration
+from elaswave.engines.pipeline.migration import Migration, MigrationState
 from elaswave.engines.pipeline.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged, PeerLost
 from elaswave.state.numerics.digests import Digests, combine, digest
@@ -348,17 +348,17 @@ class ShardedState:
     @property
     def arrived_digest(self) -> int:
         """Digest of the own shard as it arrived in a new layout; 0 once the layout is proved complete."""
-        return self.migration.digest if self.migration.is_pending else 0
+        return self.migration.digest if self.migration.state is not MigrationState.VERIFIED else 0
 
     def damaged_snapshots(self, step: int) -> int:
         """Return the number of damaged snapshots here; they are only checked every `snapshot.scrub_steps`."""
         every = self._settings.scrub_steps
-        scrubbed = every and step % every == 0 and not self.migration.is_pending
+        scrubbed = every and step % every == 0 and self.migration.state is MigrationState.VERIFIED
         return len(self.shards.damaged_snapshots(step)) if scrubbed else 0
 
     def check_vote(self, step: int, vote: Vote) -> None:
         """Check that all members computed with the weights committed in `step`; and that a new layout is intact."""
-        if self.migration.is_pending:
+        if self.migration.state is not MigrationState.VERIFIED:
             self.check_arrived(step, vote.digests)
         if vote.damaged_weights:
             raise self._damage_error(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
@@ -376,7 +376,7 @@ class ShardedState:
             raise self._damage_error(step, f"what arrived of step {step} in a new layout is not what was sent")
         self.shards.record_digests(step, digests)
         self.shards.is_verified = True
-        self.migration.is_pending = False
+        self.migration.mark_verified()
 
     def _damage_error(self, step: int, message: str) -> CorruptState:
         """Count a damage of a step's state, and return the error to raise on every member.

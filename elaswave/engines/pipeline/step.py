@@ -29,6 +29,7 @@ from elaswave.core.step import exchange_reports
 from elaswave.engines.pipeline import rescaling
 from elaswave.engines.pipeline.exchange import UpdateExchange, groups_for_backend
 from elaswave.engines.pipeline.gathering import gather_weights
+from elaswave.engines.pipeline.migration import MigrationState
 from elaswave.engines.pipeline.sharded_state import ShardDigests, select_ranges
 from elaswave.engines.pipeline.vote import (
     AcceptedStep,
@@ -227,7 +228,7 @@ def _reduce_and_vote(engine: "PipelineEngine") -> tuple[torch.Tensor, Vote]:
         vote = _vote(engine, gradient)
         if vote.damaged_snapshots:
             engine.rechecks.review_snapshots()
-        ends_join = engine.migration.is_join and engine.migration.is_pending
+        ends_join = engine.migration.is_join and engine.migration.state is not MigrationState.VERIFIED
         engine.state.check_vote(engine.member.step, vote)
         if ends_join:
             engine.member.world().barrier()  # a member that missed the vote would offer only the old layout

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.engines.pipeline.migration import Migration, make_thread
+from elaswave.engines.pipeline.migration import Migration, MigrationState, make_thread
 from elaswave.errors import PeerLost
 
 VERSION = 4
@@ -101,12 +101,12 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread, log):
     for last in ("send shards", "keep shards"):
         go_on_until(moving, log, last)
     assert sorted(log) == sorted(BEGUN)
-    assert (moving.digest, moving.is_pending) == (0, True)
+    assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)
     shards.is_ready = True
     go_on_until(moving, log, "copy state")
     assert log[-3:] == TAKEN
     assert moving.digest == 3004
-    assert moving.is_pending, "only a vote proves that all shards are there"
+    assert moving.state is MigrationState.ARRIVED, "only a vote verifies that all shards are there"
 
 
 def test_what_needs_no_packing_is_sent_without_the_background_thread(thread, log):
@@ -115,6 +115,13 @@ def test_what_needs_no_packing_is_sent_without_the_background_thread(thread, log
     thread.shutdown()
     migration(log, thread, shards=shards).progress()
     assert log == ["ask for shards", "pack shards", "send shards"]
+
+
+def test_a_thread_that_packs_at_once_is_not_overwritten_by_the_main_one(thread, log):
+    eager = SimpleNamespace(submit=lambda task: (future := thread.submit(task), future.result())[0])
+    moving = migration(log, eager, shards=Arrival(log, "shards"))
+    moving.progress()
+    assert moving.state is MigrationState.PACKED
 
 
 def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
@@ -129,9 +136,11 @@ def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
 def test_it_arrives_once(thread, log):
     moving = migration(log, thread, shards=Arrival(log, "shards"))
     moving.progress()
-    for _ in range(2):
+    for state in (MigrationState.ARRIVED, MigrationState.VERIFIED):
         moving.finish()
         moving.progress()
+        assert moving.state is state
+        moving.mark_verified()
     assert sorted(log) == sorted([*BEGUN, *TAKEN])
     assert log[-3:] == TAKEN
 
@@ -160,7 +169,7 @@ def test_after_a_loss_nothing_has_arrived(thread, log):
         moving.finish()
     moving.abandon()
     assert not set(log) & set(TAKEN)
-    assert (moving.digest, moving.is_pending) == (0, True)
+    assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)
 
 
 def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread, log):

@@ -1,5 +1,6 @@
 """What all members show in votes and commits is compared with what was committed; damage that comes back ends a job."""
 
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -7,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from elaswave.config import Snapshot
+from elaswave.engines.pipeline.migration import Migration, MigrationState
 from elaswave.engines.pipeline.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
 from elaswave.engines.pipeline.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
@@ -36,7 +38,8 @@ def entered(
     state: ShardedState, number: int = 5, *, pending: bool = True, copies: int = 0, source: Any = None
 ) -> tuple[Any, Any]:
     held: Any = Held(number, whole=not pending, copies=copies)
-    moving: Any = SimpleNamespace(is_pending=pending, digest=ARRIVED, abandon=Mock())
+    moving: Any = Mock(state=MigrationState.ARRIVED if pending else MigrationState.VERIFIED, digest=ARRIVED)
+    moving.mark_verified = partial(Migration.mark_verified, moving)
     state.enter(held, moving, combine(DIGESTS), UNITS, source)
     if not pending:
         held.record_digests(STEP, DIGESTS)
@@ -57,7 +60,7 @@ def test_a_vote_proves_a_layout_whole_once():
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
     state.check_vote(STEP, vote())
-    assert (held.is_verified, moving.is_pending, held.digests[STEP]) == (True, False, DIGESTS)
+    assert (held.is_verified, moving.state, held.digests[STEP]) == (True, MigrationState.VERIFIED, DIGESTS)
     assert state.arrived_digest == 0
     state.check_vote(STEP, vote((0, 0)))
 
@@ -67,7 +70,7 @@ def test_what_was_not_sent_does_not_make_a_layout_whole():
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
         state.check_vote(STEP, vote((11, 13)))
-    assert (held.is_verified, moving.is_pending) == (False, True)
+    assert (held.is_verified, moving.state) == (False, MigrationState.ARRIVED)
 
 
 @pytest.mark.parametrize(
