@@ -1,4 +1,5 @@
-"""The built-in transport: links between workers, and groups whose members can change while they communicate.
+"""The dynamic communicator, our built-in transport: its groups can change their members while they communicate.
 
-`communicator` holds the connections, `group` has the collectives, and `process_group` offers them to torch.
+Begin with `dynamic`, which holds the connections. `group` has the collectives, and `process_group` offers them to
+torch. `torch_group` has the same collectives over NCCL or gloo, and `guard` aborts NCCL after a failure.
 """

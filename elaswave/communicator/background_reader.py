@@ -1,6 +1,6 @@
-"""Lets a thread beside the main one read the tensors of all workers on a host: only the main thread may use links.
+"""Lets a background thread read the tensors of all workers on a host: only the main thread may use their sockets.
 
-In place of signals, each worker counts rounds on a board in its memory, which the others read.
+In place of messages, each worker counts its barriers in its own memory, which the others read.
 """
 
 import threading
@@ -18,18 +18,19 @@ from elaswave.errors import PeerLost
 if TYPE_CHECKING:
     from elaswave.communicator.group import Group
 
-PAUSE_MIN_S = 5e-5  # before a board is read again; it doubles each time
+PAUSE_MIN_S = 5e-5  # before the counters are read again; it doubles each time
 PAUSE_MAX_S = 1e-3
 
 
 class BackgroundReader:
     """Reads the memory of a group's members, until the groups of its communicator are edited.
 
-    `counters` is this worker's: the count of its rounds, then the number that it has passed in the last even round, and
-    in the last odd one. `counter_addresses` has the address of each member's board.
+    `counters` are this worker's: the count of its barriers, then the number that it has passed in the last even one,
+    and in the last odd one. `counter_addresses` tell where each member has its own.
     """
 
     def __init__(self, group: "Group", counters: torch.Tensor, counter_addresses: Sequence[int]) -> None:
+        """Keep access to each peer's memory, and the address of its barrier counters there."""
         self.rank = group.rank
         self.size = group.size
         self._group = group
@@ -64,7 +65,7 @@ class BackgroundReader:
 
         It polls the counters in the members' memory, as this thread may send no messages.
         """
-        # A board is [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
+        # The counters are [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
         # enough, as no member gets more than one round ahead.
         count = int(self._counters[0]) + 1
         self._counters[1 + count % 2] = number

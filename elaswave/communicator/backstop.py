@@ -1,8 +1,8 @@
 """Stops NCCL's operations when its guard can't, as the main thread stands still in CUDA with Python's lock.
 
 Recording an event keeps that lock, and so do extensions such as flash-attn. Behind a collective that has lost a member,
-the queue of launches fills up, and such a call never returns. A thread in C then revokes the communicator, which ends
-its kernels and frees nothing. It acts only if the guard has not run for a while, and there is a sign of a failure.
+the queue of launches fills up, and such a call never returns. A thread in C then revokes NCCL's communicator, which
+ends its kernels and frees nothing. It acts only if the guard has not run for a while, and there is a sign of a failure.
 """
 
 import contextlib
@@ -69,6 +69,7 @@ class Backstop:
     """
 
     def __init__(self, links: Sequence[int], control: Sequence[int]) -> None:
+        """List the descriptors whose events mean a failure: sockets to peers (`links`), and to the node (`control`)."""
         requests = [*((fd, select.POLLRDHUP) for fd in links), *((fd, select.POLLIN) for fd in control)]
         self._watched_fds = (_PollRequest * len(requests))(*requests)
         self._shared = _Shared()

@@ -78,7 +78,7 @@ def _random_words(label: object, count: int) -> np.ndarray:
 
 @final
 class Checksums:
-    """One member's balance in one process group. Each of its contexts encloses the launch of an operation."""
+    """One member's checksums in one process group. Each of its contexts encloses the launch of an operation."""
 
     def __init__(self, rank: int, members: Sequence[str]) -> None:
         self._rank = rank
@@ -143,7 +143,7 @@ class Checksums:
         return labels[self._rank], labels
 
     def _sample_message(self, sign: int, sender: int, receiver: int, tensor: torch.Tensor) -> None:
-        """Sample a message by its bytes, as its two ends may have different dtypes."""
+        """Add a sent (`sign` 1) or received (-1) tensor to the checksum, by its bytes, as the ends' dtypes may differ."""
         if tensor.numel():
             self._num_messages[sign, sender, receiver] += 1
             label = self._num_messages[sign, sender, receiver], self._members[sender], self._members[receiver]

@@ -254,6 +254,7 @@ def opened_for_reading(group: "Group", address: int) -> Iterator[Addresses]:
 
     The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
     reach that round, so the others are interrupted, too, and never use a half-overwritten tensor.
+    The peers read by cross-memory attach, so all must be on this host.
     """
     yield _exchange_addresses(group, address)
     for _ in range(2):
@@ -261,7 +262,7 @@ def opened_for_reading(group: "Group", address: int) -> Iterator[Addresses]:
 
 
 def meet(group: "Group", number: int = 0) -> list[int]:
-    """Wait until all members have called this; returns the numbers that the others have passed."""
+    """Run a barrier in which each member passes a number, and return the numbers of the others."""
     notes = group.exchange_notes(number.to_bytes(ADDRESS_BYTES), group.peer_ranks, group.peer_ranks)
     return [int.from_bytes(checked(group, note, ADDRESS_BYTES)) for note in notes]
 
@@ -347,7 +348,7 @@ class ExposedTensors:
         copy: CopyFromMember,
         meet: Callable[[], object],
     ) -> None:
-        """Read each member's table of tensors (see `packed_table_of`) from its memory, at `addresses` by rank."""
+        """Read from each member's memory, at `addresses` by rank, where its tensors are; see `packed_table_of`."""
         self.copy = copy
         self.meet = meet
         self.tables = list[Table]()

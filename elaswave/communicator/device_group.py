@@ -71,7 +71,7 @@ class BounceBuffers:
 
 
 class HostStaging:
-    """The stream and the pinned memory through which a device's tensors reach the links, and come back."""
+    """The stream and the pinned memory through which a device's tensors reach the built-in transport, and come back."""
 
     def __init__(self, device: torch.device, communicator: Communicator) -> None:
         self.device = device
@@ -176,7 +176,7 @@ class DeviceGroup(NoMemoryAccess):
             staging.copies.join()
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """Send and receive device tensors through host memory; see `Group.shift`.
+        """Run a batch of sends and receives of device tensors through pinned host memory; see `Group.shift`.
 
         It works in rounds, each with the next `SHIFT_BYTES` of every tensor.
         """

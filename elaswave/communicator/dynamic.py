@@ -1,11 +1,24 @@
-"""The dynamic communicator: long-lived links, one epoll, and groups that are edited in place.
+"""The dynamic communicator: groups are edited in place when workers fail or join, and healthy connections stay open.
 
-Every blocking wait of the process is one epoll over links, listeners and the control channel. A new view on the control
-channel therefore interrupts any blocked operation, whatever its peer. After ElasWave,
-https://arxiv.org/abs/2510.00606, "in-place communication group edits".
+A process group of NCCL or gloo blocks until a timeout when a member dies, and must then be built anew. Here a group is
+only a list of members, over *links*: long-lived connections between two workers (ElasWave,
+https://arxiv.org/abs/2510.00606, "in-place communication group edits"). When worker D replaces C, `edit` closes C's two
+links and opens two for D:
+
+    epoch 4     A ----- B           epoch 5     A ----- B       the same link
+                |       |                       |       |
+                +-- C --+                       +-- D --+       new links
+
+A *view* is the agreed list of workers, and its number is the *epoch*. Every message carries its epoch, so late messages
+of an older view are discarded. Every blocking wait of the process is one epoll over links, listeners and the control
+channel. A new view on that channel therefore interrupts any blocked operation with PeerLost, whatever its peer.
+
+A message is either a tensor for a posted receive, or a *note*: a few bytes that are kept until somebody reads them.
 
 In a small job every two workers have a link. In a large one, a link is made when one of them first sends to the other.
 Of the two, the larger id dials, so they never have two links. The smaller one asks for that by connecting briefly.
+
+Read next: `group` has the collectives, `inbox` matches messages with receives, and `link` frames them on a socket.
 """
 
 import os
@@ -53,7 +66,7 @@ class WaitWatcher(Protocol):
 
 
 class Communicator:
-    """One process's links and groups; to be used by its main thread only.
+    """One process's connections (links) to other workers, and its groups; to be used by its main thread only.
 
     Args:
         host_id: an id that is equal for workers that can reach each other's unix sockets.
@@ -182,7 +195,7 @@ class Communicator:
         return self._groups[name]
 
     def send_note(self, peer: str, tag: int, payload: bytes) -> None:
-        """Send a peer a few bytes outside of all groups; they replace this worker's earlier note of the same tag.
+        """Send a peer a few bytes (a note) outside of all groups; they replace this worker's earlier note of that tag.
 
         A note is sent only if its bytes compare as greater than those of the last one in this epoch, as a counter's do.
         """
@@ -230,7 +243,7 @@ class Communicator:
         return [os.fstat(fd).st_ino for fd in self._listeners.sockets]
 
     def edit(self, epoch: int, addresses: Mapping[str, Mapping[str, object]], groups: Mapping[str, GroupSpec]) -> None:
-        """Enter a new view in place: keep healthy links, open missing ones, drop links and groups not named here.
+        """Apply a change of membership in place: keep healthy connections, open missing ones, and drop the others.
 
         Args:
             epoch: the number of the view.
@@ -374,11 +387,11 @@ class Communicator:
                 self.watcher.on_wait_ended()
 
     def announce_progress(self) -> None:
-        """Tell the peers that this worker advances in a task of any length: their timeouts begin anew."""
+        """Send all peers a heartbeat during a long task, which restarts the timeouts of their waits."""
         self._send_progress(self.links)
 
     def _relay_progress(self) -> None:
-        """Pass received progress frames on along the tree, to workers that have no link to the one that advances."""
+        """Forward heartbeats along the tree, to workers that have no connection to the worker that sent them."""
         senders = self.inbox.progressing_peers
         worker_ids = [*self._view_addresses]
         if senders and tree.is_large(len(worker_ids)):
@@ -393,7 +406,7 @@ class Communicator:
                 link.send(pack(FrameKind.PROGRESS, epoch=self.epoch))
 
     def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
-        """Ask the awaited `peers` to tell when they are in a newer epoch, or this worker might wait for them in vain.
+        """Ask the awaited `peers` to tell if they have a newer membership epoch, in which case waiting is in vain.
 
         `asked` has the links that this wait has asked already. The question also tells peers in an older epoch that
         they are awaited; so a few that have no link yet get one.

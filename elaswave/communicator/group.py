@@ -89,7 +89,8 @@ class Group:
     def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> PendingMessage:
         """Begin to send to a member; the tensor must not change until the handle is done.
 
-        Messages of one tag arrive in order. `low_priority`, the same for all messages of a tag: let other tags pass.
+        Messages of one tag arrive in order. With `low_priority`, which must be the same for all messages of a tag,
+        those of other tags may overtake them.
         """
         return self.communicator.outbox.start(
             self.key(dst, self._checked_user_tag(tag)), flat(tensor), low_priority=low_priority
@@ -112,7 +113,7 @@ class Group:
         self.wait(self.irecv(tensor, src, tag))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """Send tensors to some members, and receive from some; in a process group, all members call this.
+        """Run a batch of sends and receives, as `batch_isend_irecv` does; in a process group, all members call this.
 
         Tensors between the same two members arrive in order. Each has the size and dtype of the one that it fills.
         """
@@ -166,9 +167,10 @@ class Group:
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[collectives.ExposedTensors | None]:
-        """Let all members read each other's tensors in place; yields None when they can't.
+        """Let all members read each other's tensors directly in their memory; yields None when they can't.
 
-        Every member exposes the same number. They must not change until all have left the block, or have called `meet`.
+        Every member exposes the same number. They must not change until all have left the block, or have called the
+        barrier `meet`.
         """
         if self.size > 1 and self._all_can_read():
             table = collectives.packed_table_of(tensors)

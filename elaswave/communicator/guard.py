@@ -67,7 +67,7 @@ class Guard:
     """
 
     def __init__(self, group: Guarded, communicator: Communicator, predecessor: str) -> None:
-        """Prepare to watch a group; `predecessor` is the id of the member that is named if an operation stalls."""
+        """Prepare to watch an NCCL group; `predecessor` is the id of the member to blame if an operation stalls."""
         self._group = group
         self._communicator = communicator
         self._epoch = communicator.epoch
@@ -91,7 +91,7 @@ class Guard:
     def launching(self) -> Iterator[None]:
         """Watch the operation that this block launches.
 
-        The block also contains the `wait()` that orders the current stream behind the operation.
+        The block also contains the `wait()` that orders the current stream after the operation.
         """
         self._launch_count += 1
         operation = WatchedOperation(self._launch_count, record_event(self._group.device))

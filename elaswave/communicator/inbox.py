@@ -48,10 +48,10 @@ class Send(PendingMessage):
         self.sent_bytes = 0
 
     def push(self, link: Link) -> None:
-        """Send as much of the message as the link allows, and set `done` once the buffer may change again.
+        """Send as much of the message as the connection allows, and set `done` once the buffer may change again.
 
-        A peer on this host reads a large message from this process's memory: from the buffer itself (offers) if the
-        send is `low_priority`, which means of low priority, and otherwise from copies (loans).
+        A peer on this host reads a large message from this process's memory. With `low_priority` it reads the buffer
+        itself (offers), and otherwise copies of it (loans).
         """
         if self.low_priority and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
             self._push_offers(link)
@@ -98,7 +98,7 @@ class Send(PendingMessage):
         self.done = self.sent_bytes == total
 
     def _push_inline(self, link: Link) -> None:
-        """Send the buffer's bytes through the socket; a patient send pauses whenever the link has a queue."""
+        """Send the buffer's bytes through the socket; with low priority, pause whenever the connection has a queue."""
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         view = self.buffer.data
@@ -114,7 +114,7 @@ class Send(PendingMessage):
 
 
 class Outbox:
-    """Incomplete sends per peer. Patient ones, such as copied state, never hold up the activations of a pipeline."""
+    """Incomplete sends per peer. Those of low priority, such as snapshots, never hold up a pipeline's activations."""
 
     def __init__(self, links: Mapping[str, Link], request_link: Callable[[str], None] = lambda _: None) -> None:
         self._links = links
@@ -128,7 +128,7 @@ class Outbox:
     def start(self, key: Key, buffer: np.ndarray, *, low_priority: bool = False) -> Send:
         """Begin to send a flat uint8 array; it must not change until the handle is done.
 
-        `key` is (peer, group, epoch, tag). A `low_priority` send has low priority, and lets other messages overtake it.
+        `key` is (peer, group, epoch, tag). Other messages may overtake one with `low_priority`.
         """
         send = Send(key, buffer, low_priority)
         peer = key[0]
@@ -201,7 +201,7 @@ class Inbox:
         self._links_awaiting_epoch: dict[str, Link] = {}  # peers that want to hear of this worker's next epoch
 
     def enter(self, epoch: int, members: set[str]) -> None:
-        """Enter a new epoch: drop all posted receives, and what has arrived for older epochs."""
+        """Enter a new membership epoch: drop all posted receives, and the messages of older epochs."""
         self.epoch = epoch
         self.members = members
         self.progressing_peers.clear()
@@ -236,7 +236,7 @@ class Inbox:
         return memoryview(bytearray(frame.size))
 
     def on_frame(self, link: Link, frame: Frame, payload: Payload | None) -> None:
-        """Handle a received frame: act on a control frame, store a note, and deliver or stash data."""
+        """Handle a received frame: act on a control frame, store a short message, and deliver or buffer data."""
         kind = frame.kind
         epoch = frame.epoch
         if kind == FrameKind.READER:
@@ -346,7 +346,7 @@ def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
 
 
 def _release_offer(link: Link, place: int) -> None:
-    """Record that the peer has read the piece at the address `place` in this worker's memory; a copy is freed."""
+    """Record that the peer has read a piece of a message at the address `place` in this process; free it if a copy."""
     if link.loans.pop(place, None) is not None:
         return
     if not link.offers:
@@ -373,7 +373,7 @@ class EpochWatch:
         self.broken_since_s.clear()
 
     def epoch_to_await(self, now: float, newest_peer_epoch: int, needs: Callable[[], Iterable[str]]) -> int | None:
-        """Return the newer epoch to wait for if the current one is over, or else None.
+        """Return the newer membership epoch to wait for if the current one is evidently over, or else None.
 
         `needs` returns the workers whose messages are missing.
         """

@@ -325,7 +325,7 @@ class Link:
             self._queue.popleft()
 
     def leave_epoch(self) -> None:
-        """Abandon the messages of the old view, so that the connection can be reused in the next one.
+        """Abandon the messages of the old membership epoch, so that the connection can be reused in the next one.
 
         Unsent frames are dropped, a half-sent one is finished, and the rest of a half-received payload is discarded.
         """

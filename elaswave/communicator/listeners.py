@@ -19,7 +19,7 @@ KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT
 
 
 class Listeners:
-    """Listeners for this host (unix socket) and others (TCP at `bind`); `strangers` have not authenticated yet."""
+    """Listening sockets for this host (unix) and for others (TCP at `bind`), and unauthenticated connections."""
 
     def __init__(self, worker_id: str, host_id: str, transport: Transport, bind: str) -> None:
         """Open the listeners that `transport` allows, and describe them in `address`, which other workers dial."""
@@ -95,6 +95,7 @@ class Listeners:
         return sock
 
     def set_options(self, sock: socket.socket) -> None:
+        """Turn off Nagle's algorithm on a TCP socket, and turn on keep-alive probes."""
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

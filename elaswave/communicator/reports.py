@@ -75,7 +75,7 @@ def exchange(group: Group, row: Any, topic: str = "", **summaries: Summary) -> R
 
 
 def _exchange_directly(group: Group, own_message: bytes, topic: str, summaries: Mapping[str, Summary]) -> Reports:
-    """Exchange rows and summaries in a tiny group, in which each member gets all messages and merges them itself.
+    """All-gather JSON rows and reduce the `summaries` in a tiny group, where each member merges all messages.
 
     To encode and parse a merged message would cost a short step several percent.
     """
@@ -166,7 +166,7 @@ def concatenation(items: Iterable[Any], finish: Callable[[list[Any]], Any] = _un
 
 
 def sparse_rows(group: Group, row: list[Any] | dict[str, Any]) -> Summary:
-    """Return a summary that gives every member's row, by rank; it suits rows that are empty in most steps."""
+    """Return a value for `exchange` that all-gathers each member's row by rank, and sends only rows with content."""
 
     def decode(pairs: list[Any]) -> list[Any]:
         rows: list[Any] = [type(row)()] * group.size
@@ -208,7 +208,7 @@ def _as_table(parts: list[memoryview]) -> list[memoryview]:
 
 
 def _packed(own_numbers: Sequence[float], code: Any, merge: Callable[[list[memoryview]], Iterable[float]]) -> Summary:
-    """Return a summary of numbers that travel packed in base64; `code` is a format character of `struct`."""
+    """Return a value that all members reduce by `merge`, whose numbers travel in base64; `code` is as in `struct`."""
 
     def as_text(numbers: Sequence[float]) -> str:
         return base64.b64encode(struct.pack(f"{len(numbers)}{code}", *numbers)).decode()

@@ -28,7 +28,7 @@ group."""
 def exchange_notes(
     group: "Group", tag: int, note: bytes, *, receivers: Sequence[int] = (), senders: Sequence[int] = ()
 ) -> list[bytes]:
-    """Send a note (bytes of any length) to the ranks `receivers`, and return the notes of the ranks `senders`.
+    """Send a byte string (note) to the ranks `receivers`, and return those of the ranks `senders`.
 
     `tag` identifies this round of the collective, and is the same on all members.
     """
@@ -72,7 +72,7 @@ def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[byt
 
 
 def split_head(payload: bytes) -> tuple[bytes, int]:
-    """Return the start of a note from its first frame, and how many of its bytes follow."""
+    """Parse the first frame of a length-prefixed message; return its bytes, and how many more follow."""
     size = int.from_bytes(payload[:SIZE_BYTES])
     if size > NOTE_BYTES_MAX:
         raise ProtocolError(f"a member sent a note of {size} bytes; the bound is {NOTE_BYTES_MAX}")

@@ -1,7 +1,8 @@
 """Collectives of a group through a process group of torch: NCCL or gloo.
 
 It forms in a separate thread, and is used until the members change. Its members exchange their addresses over the
-links, which have authenticated them. Sums are of integers, so they are bitwise equal to those over the links.
+built-in transport, which has authenticated them. Sums are of integers, so they are bitwise equal to those over the
+built-in transport.
 
 A gloo group can't be repaired or interrupted, so the survivors of a failure abandon it without waiting for its timeout.
 An operation of gloo that all workers have begun may take 30 s, and then counts as an error of the group.
@@ -39,15 +40,17 @@ OPERATION_TIMEOUT_S = 30.0  # timeout of one operation, from when all members ha
 WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
-UNVERIFIED_TIMEOUT_SHARE = 0.25  # of the links' timeout, for an operation of a group that may never have worked
-LAUNCH_TIMEOUT_S = 1.0  # an abort waits so long for a launch in progress, before and after it revokes the communicator
+UNVERIFIED_TIMEOUT_SHARE = 0.25  # of the communicator's timeout, for an operation of a group that may never have worked
+LAUNCH_TIMEOUT_S = (
+    1.0  # an abort waits so long for a launch in progress, before and after it revokes NCCL's communicator
+)
 POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK_ELEMENTS = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
 NCCL_BLOCK_TOTAL = 1 << 24  # the least for all members together with NCCL, which starts a thread for each operation
 FORMING_MAX = 4
 """Limit of process groups that are forming; one that loses a member while it forms ends only after `FORM_TIMEOUT_S`."""
 GROUP_SETTINGS = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on over the links
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on without NCCL
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # otherwise torch's watchdog ends it when it waits for an aborted operation
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
 }
@@ -254,7 +257,7 @@ class TorchGroup(NoMemoryAccess):
             if self.device != CPU and _is_nccl2():
                 self._backend.set_timeout(WATCHDOG_TIMEOUT)
             self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
-        except Exception as error:  # after any error, the job goes on over the links
+        except Exception as error:  # after any error, the job goes on over the built-in transport
             self.state = f"{type(error).__name__}: {error}"
             self._abort()
 
@@ -267,7 +270,7 @@ class TorchGroup(NoMemoryAccess):
             addends = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
             sums = addends.new_empty(self.size)
             part = self._reduce_rows(addends, lambda launch, _: launch().wait())
-            if self.device != CPU:  # the first launch has made the communicator, and its kernel may never end
+            if self.device != CPU:  # the first launch has made NCCL's communicator, and its kernel may never end
                 self._guard.backstop.arm(self._backend)
             self._backend._allgather_base(sums, part).wait()
             if self.device == CPU:
@@ -386,8 +389,10 @@ class TorchGroup(NoMemoryAccess):
         yield lambda out: self.reduce_scatter(x, out, next(remaining))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """Send tensors to some members, and receive from some; see `Group.shift`."""
-        if self.device == CPU:  # gloo doesn't report the completion of a send, and is no faster than the links
+        """Run a batch of sends and receives, as `batch_isend_irecv` does; see `Group.shift`."""
+        if (
+            self.device == CPU
+        ):  # gloo doesn't report the completion of a send, and is no faster than the built-in transport
             self._builtin_group.shift(sends, receives)
         else:
             self._run(
@@ -398,7 +403,7 @@ class TorchGroup(NoMemoryAccess):
     def _launch_shift(self, sends: Messages, receives: Messages) -> dist.Work:
         """Launch all sends and receives as one batch.
 
-        Single sends would wait for each other in a ring, and get a communicator for each pair.
+        Single sends would wait for each other in a ring, and get an NCCL communicator for each pair.
         """
         backend = self._live_backend
         backend._start_coalescing()
@@ -424,7 +429,7 @@ class TorchGroup(NoMemoryAccess):
         _ = self._live_backend  # raises if the group was aborted
 
     def _run(self, launch: Launch, sampling: Sampling) -> None:
-        """Launch an operation, and order the present stream behind it; for gloo, block until it is complete.
+        """Launch an operation, and order the present stream after it; for gloo, block until it is complete.
 
         `sampling` is a context that checksums the operation's inputs and results, while NCCL is not trusted yet.
         """
@@ -445,16 +450,16 @@ class TorchGroup(NoMemoryAccess):
             work.wait()
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
-        """Wait until `done()`, up to an operation's timeout; the main thread also serves the links meanwhile."""
+        """Wait until `done()`, up to an operation's timeout; the main thread also serves the built-in transport."""
         what = f"sums of {self.size} workers"
         if threading.current_thread() is threading.main_thread():
-            # torch doesn't report which member is missing; the links detect a lost one
+            # torch doesn't report which member is missing; the built-in transport detects a lost one
             self.communicator.wait(done, self._timeout_s, lambda: what, poll_s=POLL_S)
         else:
             self._poll_until(done, self._timeout_s, what)
 
     def _poll_until(self, done: Callable[[], bool], timeout_s: float, what: str) -> None:
-        """Wait in a thread beside the main one, which alone may use the links."""
+        """Poll until `done()` in a background thread; raise if the group ends, its members change, or time runs out."""
         deadline = Deadline(timeout_s)
         while not done():
             if (
@@ -519,7 +524,7 @@ class TorchGroup(NoMemoryAccess):
         return is_free
 
     def _abort(self) -> None:
-        """Free the communicator, after the launch in progress if that can be brought to an end."""
+        """Abort the process group, and free its NCCL communicator once a launch in progress has ended or is revoked."""
         backend = self._backend
         self._backend = None
         if backend is not None:

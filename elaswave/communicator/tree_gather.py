@@ -37,7 +37,7 @@ class TreeGather:
         return [self._values[worker_id].tobytes() for worker_id in self._worker_ids if worker_id in self._values]
 
     def advance(self, branches: Branches) -> bool:
-        """Send and receive what is possible without blocking.
+        """Make progress on an all-gather along a tree of workers, without blocking.
 
         Returns whether this worker has the values of all workers that are in the tree.
         """

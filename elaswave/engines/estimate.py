@@ -45,7 +45,7 @@ from elaswave.config import Numerics
 from elaswave.engines.sharded import memory
 from elaswave.engines.sharded.grid import Grid
 
-BUILTIN_BLOCK = 1 << 18  # elements of each worker in one exchange over links
+BUILTIN_BLOCK = 1 << 18  # elements of each worker in one exchange over the built-in transport
 BUILTIN_BLOCK_MAX = 1 << 22  # of all together
 NCCL_BLOCK = 1 << 21  # of each worker, in one operation of NCCL
 BUILTIN_BLOCK_S = 5.2e-4  # what such an exchange takes besides its bytes
@@ -55,7 +55,7 @@ SHARDED_VOTES_S = 4 * AGREEMENT_S + 5e-3  # on a step, with the launches that fo
 CONTENTION = 0.08  # share by which kernels are slower beside an exchange
 VOTE_S = 3 * AGREEMENT_S  # on a step of a whole model; the device works during the other rounds
 ABORT_S = 1.0  # until the survivors have aborted NCCL
-TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
+TAIL_S = 1e-3  # the last part of a reduction, after the backward pass
 SHARDED_CALLS = 2_500  # of Python for each layer, for which the device waits in a step; counted by the playback
 UNSHARDED_CALLS = 1_000
 TENSOR_EXCHANGES = 4  # gathers of a layer's input in a batch, forward and backward; as many sums are scattered
@@ -341,7 +341,7 @@ def _device_bytes(job: JobSize, shards: int, *, nccl: bool) -> float:
 
 
 def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
-    """Return the size of the model's part that one worker of a model-parallel group has.
+    """Return the size of the part of the model that one rank of a tensor- or expert-parallel group has.
 
     No expert is split, so all shards are counted as large as the largest.
     """

@@ -1,10 +1,24 @@
-"""Random numbers that belong to a sample or a batch, not to the worker that computes it.
+"""RNG resharding: random numbers belong to a sample or a batch, not to the worker that computes it.
 
-Code that draws from generators finds them seeded with a key of its position in the training; afterwards they get their
-states back. Our own layers use `Streams`, where a draw depends only on (seed, step, sample, layer, site), the
-element, and how often the site has drawn in this call of the layer. Counter-based generators (Philox; Salmon et al.,
-https://doi.org/10.1145/2063384.2063405) make that cheap, and have no state to store, move or replay when the layout
-changes. Only their CPU path has been run.
+With one generator for each worker, a micro-batch or a layer that moves after a failure would get other dropout masks,
+and the training other bits. Here every draw has a *key*, a hash of its position in the training:
+
+    streams = Streams(seed=0)
+    streams.select(step=3, samples=[7, 8])
+    streams.mask(layer=2, site=0, shape=(2, 6), keep=0.5)    # [[1, 0, 0, 1, 1, 1], [1, 0, 0, 0, 0, 0]]
+    streams.select(step=3, samples=[8])                      # on any worker, at any time
+    streams.mask(layer=2, site=0, shape=(1, 6), keep=0.5)    #                     [[1, 0, 0, 0, 0, 0]]
+
+A *site* is one of the places in a layer that draw, such as its second dropout. With `Streams`, which our own layers
+use, a draw depends only on (seed, step, sample, layer, site), the element, and how often the site has drawn in this
+call of the layer. Counter-based generators (Philox; Salmon et al., https://doi.org/10.1145/2063384.2063405) make that
+cheap, and have no state to store, move or replay when the layout changes. Only their CPU path has been run.
+
+Other code draws from the generators of torch, Python and numpy. `seed` gives them a key before that code runs, and
+`restoring` gives them their states back afterwards.
+
+Read next, in `engines.pipeline`: `KeyedDropout` in `models.transformer`, `SeededLayers` in `execution.modules`, and
+`SeededLoading` in `data.torch_dataset`.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Writes checkpoints of a job of layers: each worker saves a copy of its own shard, so that training can go on."""
+"""Writes checkpoints of a pipeline: each worker saves a copy of its own shard, so that training can go on."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -128,7 +128,7 @@ class ShardSaver:
             self.await_arrival()
 
     def await_arrival(self, wait: Wait = torch.Event.synchronize) -> None:
-        """Wait for a shard that arrives from the device, before its host memory is reused, and start writing it."""
+        """Wait until a checkpoint's shard has been copied from the device to the host, and start to write it."""
         if self._arriving is not None:
             part, shard, arrived = self._arriving
             wait(arrived)

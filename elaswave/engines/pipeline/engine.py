@@ -1,4 +1,4 @@
-"""The engine for models of layers: it plans the work, restores state in place, and continues an interrupted step."""
+"""The pipeline engine: it plans the work, restores state in place, and continues an interrupted step."""
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 class LocalSchedule:
-    """A member's operations for some tasks, and the order in which its team sends the results."""
+    """One worker's forward and backward passes in order, and the order of the messages in its pipeline."""
 
     def __init__(
         self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
@@ -152,7 +152,7 @@ def operations_of(
 
 
 class PipelineEngine(Engine):
-    """Trains a model of layers. Each worker has some of them, and a shard of the optimizer's state."""
+    """Trains a model with pipeline parallelism. Each worker has some layers, and a shard of the optimizer's state."""
 
     saves_memory = (
         "lower training.micro_batch_size, turn training.activation_checkpointing on, or cut the model into more "
@@ -227,7 +227,7 @@ class PipelineEngine(Engine):
         return self.state.migration
 
     def buckets(self) -> list[tuple[int, BucketKey, Group]]:
-        """Return (number, units, process group) for each bucket, a flat buffer of weights, that this worker holds.
+        """Return (number, key, process group) for each bucket, a flat buffer of weights, that this worker holds.
 
         They are ordered so that neighbouring stages don't wait for each other in a chain.
         """
@@ -268,7 +268,7 @@ class PipelineEngine(Engine):
     def compute(
         self, local_schedule: LocalSchedule, mark_part: MarkPart, computed_passes: Passes | None = None
     ) -> None:
-        """Run this worker's forward and backward passes of an agenda, exchanging activations with other stages.
+        """Run this worker's forward and backward passes in order, and exchange activations with other stages.
 
         Args:
             mark_part: gives the context in which each pass runs, as `Member.part` does.
@@ -310,7 +310,7 @@ class PipelineEngine(Engine):
         self.state.release()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
-        """Plan the work for a view, and return the groups that this worker's buckets need.
+        """Divide the work among the workers of a new view, and return the groups that this worker reduces in.
 
         What was being computed in the old plan is remembered, so that some of it can be kept.
         """
@@ -351,7 +351,7 @@ class PipelineEngine(Engine):
         return self.planner.share_newest(self.member, versions)
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
-        """Bring the newest complete state into the layout of the new plan, and resume from it. Collective.
+        """Reshard the newest complete state for the new plan after workers failed or joined, and resume. Collective.
 
         Weights are waited for, while shards usually keep moving in the background. Returns the fields of the recovery
         event.
@@ -370,7 +370,7 @@ class PipelineEngine(Engine):
                 restored.migration.progress()
                 if not member.config.elasticity.background_migration:
                     restored.migration.await_shard()
-                # a step counts as committed only with all its copies, so that further workers may be lost after it
+                # a step counts as committed only with all its snapshots, so that further workers may be lost after it
                 digests = None
                 if restored.commits_step:
                     digests = self._await_layout(restored.shards, restored.migration)
@@ -395,7 +395,7 @@ class PipelineEngine(Engine):
         return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
 
     def _await_device_state(self) -> None:
-        """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
+        """Wait until all copies of state from the device to the host have ended, as the device may be lost next."""
         wait = self.member.communicator.await_device
         self.saver.await_arrival(wait)
         self.stage.weights.await_arrival(wait)
@@ -432,7 +432,7 @@ class PipelineEngine(Engine):
     # -- between two steps -------------------------------------------------------------------------------------
 
     def wait_for_copies(self) -> None:
-        """Wait until all snapshots are complete.
+        """Wait until all in-memory snapshots of the optimizer's shards are complete.
 
         If the state was resharded after the last step, this also checks its digests, as the next step would have.
         """
@@ -515,7 +515,7 @@ def bucket_group(number: int) -> str:
 
 
 def resume(engine: PipelineEngine, restored: Restored) -> None:
-    """Switch to the restored layout and set the remaining tasks, once all members have what they need.
+    """End a recovery: switch to the restored shards, and set the micro-batches that remain of the step.
 
     If the restored step was not yet committed on this worker, its commit is recorded first.
     """

@@ -46,7 +46,7 @@ def is_due(config: Config, step: int) -> bool:
 
 
 def tick_of(task: Task, segment: int) -> int:
-    """Return when a segment, one worker's run of layers for a micro-batch, is due in the order of an evaluation.
+    """Return the time slot in which an evaluation computes a segment, one worker's layers, of a micro-batch.
 
     Each segment waits only for earlier ticks, so nothing can deadlock.
     """
@@ -170,7 +170,7 @@ class Evaluation:
     def _compute_segment(
         self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor
     ) -> None:
-        """Evaluate a micro-batch on this worker's run of layers, segment `number` of the task, and send the output on.
+        """Evaluate a micro-batch on this worker's layers, segment `number` of the task, and send the output on.
 
         The last segment writes the micro-batch's `Sums` into `row` instead.
         """
@@ -211,7 +211,7 @@ class Evaluation:
             self._member.world().wait(self._unconfirmed.popleft()[1])
 
     def _receive(self, task: Task, edge: int) -> Any:
-        """Receive and return the output of segment `edge` of a micro-batch, and confirm that to its sender."""
+        """Receive the previous stage's activations, the output of segment `edge`, and acknowledge them."""
         world = self._member.world()
         peer = task.segments[edge].member
         tag = message_tag(task.micro_batch, edge, back=False)

@@ -1,4 +1,4 @@
-"""The process groups of a job of layers, and the exchange of activations and updates between single devices."""
+"""The process groups of a pipeline, and the exchange of activations and snapshot gradients between single devices."""
 
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def groups_for_backend(engine: "PipelineEngine") -> list[Group]:
-    """Return the groups that need a process group of the collective backend.
+    """Return the groups of workers that need a process group of NCCL or gloo.
 
     These are the group of each bucket, and that of all members if tensors travel between single devices.
     """
@@ -34,7 +34,7 @@ def _sends_activations(engine: "PipelineEngine") -> bool:
 
 
 def partners_in(engine: "PipelineEngine", group: Group) -> list[int]:
-    """Return the members of a group with which this one exchanges activations or updates, in either direction."""
+    """Return the ranks of a group with which this worker exchanges activations, or gradients for snapshots."""
     if group.members != engine.member.world().members:
         return []
     pairs = engine.plan.routes()
@@ -75,7 +75,7 @@ def device_messages(engine: "PipelineEngine", local_schedule: "LocalSchedule") -
 
 
 class UpdateExchange:
-    """Carries updates to the holders of snapshots by NCCL, and over the built-in transport while NCCL forms."""
+    """Sends a shard's gradient to the holders of its snapshots: by NCCL, or the built-in transport while that forms."""
 
     def __init__(self, engine: "PipelineEngine") -> None:
         self._engine = engine

@@ -46,7 +46,7 @@ def _state_bytes(config: Config) -> int:
 
 
 def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:
-    """Return the layers' sizes with the memory of the loss added to the last layer."""
+    """Return the layers' memory needs, with the logits and their gradients added to the last layer."""
     *others, head = layers
     logits = head.output * FLOAT_BYTES // weight_bytes(config)
     return *others, head._replace(saved=head.saved + logits, scratch=max(head.scratch, LOSS_GRADIENTS * logits))

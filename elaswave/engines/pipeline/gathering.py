@@ -97,9 +97,9 @@ def _gather_on_host(
     bucket: tuple[int, BucketKey],
     collective_backend: Carrying,
 ) -> None:
-    """Gather a bucket's weights in host memory.
+    """All-gather the updated weights of one bucket in host memory.
 
-    With a device this is done in blocks, and the device gets finished units while later blocks are gathered.
+    With a device this is done in blocks, and the device gets finished layers while later blocks are gathered.
     """
     shards = engine.shards
     stage = engine.stage

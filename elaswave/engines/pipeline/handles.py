@@ -161,7 +161,7 @@ class ModelHandle:
             stage.script_parameters.note_versions()
 
     def _has_committed_weights(self) -> bool:
-        """Return whether the weights are known to be those of the last commit; False without their digests."""
+        """Return whether the weights still match the checksums of the last committed step; False without any."""
         member = self._engine.member
         expected = self._engine.state.weight_digests
         if not expected:
@@ -169,7 +169,7 @@ class ModelHandle:
         return not self.stage.weights.damaged_units(member.step, expected, Digests(member.communicator.read))
 
     def hand_back(self) -> None:
-        """Copy the weights of the last step to the script's modules and this handle; every member must call it."""
+        """Copy the final weights into the script's own modules when the training ends; every worker must call it."""
         if self._evaluation is not None:
             self._evaluation.run_if_due()  # usually the next step does this, but there is none
         if self.hands_back:
@@ -225,7 +225,7 @@ class ModelHandle:
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Return copies of all weights, and of the buffers of listed modules, by their names in checkpoints."""
+        """Return copies of all weights, and of the buffers of the script's modules, by their names in checkpoints."""
         layers = self.stage.layers
         value_of = self._value_lookup()
         weights = {

@@ -175,7 +175,7 @@ class Migration:
         return self._shard_remap
 
     def progress(self) -> None:
-        """Start the transfer, or handle what has arrived; doesn't wait.
+        """Start the transfer of optimizer state, or handle what has arrived; doesn't wait.
 
         Background copying starts only at the second call, when all members compute: while the pipeline fills, a delay
         on one worker holds up all.
@@ -226,7 +226,7 @@ class Migration:
         self.waited_s += SYSTEM.monotonic() - start
 
     def finish(self) -> None:
-        """Wait for the shard, as `await_shard` does, and for the memory that the next step will fill."""
+        """Wait for the new shard, as `await_shard` does, and until the memory of the next step is paged in."""
         self.await_shard()
         start = SYSTEM.monotonic()
         self._prefault_queue.finish()
@@ -242,7 +242,7 @@ class Migration:
         self._prefault_queue.drop()
 
     def _start_tasks(self) -> None:
-        """Give the background thread the local copies into the new shard, and the touching of new memory."""
+        """Give the background thread the local copies into the new shard, and the paging in of new memory."""
         self._tasks.add(*self._to_copy)
         self._prefault_queue.add(*self._to_prefault)
         self._to_copy = []
@@ -280,7 +280,7 @@ class Migration:
         self._new_shards.snapshots.start_state(self._new_shards.optimizer.state(), skipped=self._kept_snapshots)
 
     def take_sums(self) -> torch.Tensor | None:
-        """Wait for the gradient sums of the current step that other members have for this shard; None if none."""
+        """Wait for the gradient sums that the former holders of this shard's layers send; None if there are none."""
         if self._sums_remap is None:
             return None
         self._sums_remap.finish()
@@ -295,8 +295,9 @@ def send_sums_to_owners(
 ) -> tuple[Remap | None, torch.Tensor | None]:
     """Start to send gradient sums of layers that a worker no longer holds to the owners of their shards.
 
-    That saves computing them again after a failure. `set_aside` has, by worker id, the units with such sums. Returns
-    the running transfer, and the tensor in which this shard's sums add up; (None, None) if no worker has any.
+    That saves computing them again after a failure. `set_aside` has, by worker id, the units (layers or tied weights)
+    with such sums. Returns the running transfer, and the tensor in which this shard's sums add up; (None, None) if no
+    worker has any.
     """
     if not any(set_aside.values()):
         return None, None

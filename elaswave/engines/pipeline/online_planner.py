@@ -1,4 +1,4 @@
-"""Gives the planner its measurements: the time that each layer takes, and which members are slow."""
+"""Plans by measured times: collects how long each layer takes and which workers are slow, and calls the planner."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -31,7 +31,7 @@ WORTHWHILE_TIME_SHARE = 0.97  # a new plan without a fault must make steps short
 
 
 class OnlinePlanner(Speeds):
-    """Measured costs: this worker's own, and those that all members agree on."""
+    """Makes this worker's plans from the measured costs that all members agree on, and reports its own times."""
 
     def __init__(self, config: Config, governor: Governor) -> None:
         super().__init__(config)
@@ -44,7 +44,7 @@ class OnlinePlanner(Speeds):
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
 
     def begin(self, stage: Stage) -> None:
-        """Set the model; only the first call, before the first plan, has an effect."""
+        """Give the planner the model's stage; only the first call, before the first plan, has an effect."""
         if self._agreed is None:
             self._stage = stage
             self._memory = device.memory(stage.device).total_bytes
@@ -62,7 +62,7 @@ class OnlinePlanner(Speeds):
     # -- reports -----------------------------------------------------------------------------------------------
 
     def report(self, member: Member, step: int) -> list[int]:
-        """Return this worker's measured times for the commit of a step; empty in most steps."""
+        """Return the times of this worker's layers and messages, to be sent with a commit; empty in most steps."""
         self.stage.timer.commit()
         if not self.due(step):
             return []
@@ -73,7 +73,7 @@ class OnlinePlanner(Speeds):
         return [*spares_report(member, step), *self.stage.timer.report_messages(), *layers]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
-        """Announce a new plan, and add the members' reports from a step's commit, if any, to the agreed costs."""
+        """Update the cost model with the layer times that all workers sent with a commit, and announce a new plan."""
         self._announcer.note_step(member, step, self.present_plan)
         self.standby = None
         if not rows or not rows[0]:  # no times were due in this step
@@ -111,7 +111,7 @@ class OnlinePlanner(Speeds):
         return [*super().version(), self._memory]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
-        """Give all members the newest cost model and the smallest device memory; return whether the plan is invalid."""
+        """Give all workers the newest cost model and the smallest device memory; return whether to plan again."""
         before = self.agreed
         memories = {memory for *_, memory in rows}
         self._memory = min(memories)
@@ -180,7 +180,7 @@ class OnlinePlanner(Speeds):
         self._plan_without_clocks = plan, member
 
     def choose_clocks(self) -> None:
-        """Start to choose the device clocks for the plan that `plan_clocks` has noted, if one is waiting."""
+        """Start to choose the devices' clock frequencies (DVFS), if `plan_clocks` has noted a new plan."""
         if self._plan_without_clocks is not None:
             plan, member = self._plan_without_clocks
             self._plan_without_clocks = None

@@ -1,11 +1,11 @@
-"""The checks for wrong results in a job of layers; `core.recheck` has the rules.
+"""Checks a pipeline for silent data corruption; `core.recheck` has the rules.
 
-Before a drawn step, several teams compute the same micro-batch, while the sums are still empty: so it needs no further
-memory. A team is a path through all stages; the only one computes the micro-batch twice. Digests are linear, so those
-of a team's members add up to the same, however the team divides the layers.
+Before a randomly drawn step, several teams compute the same micro-batch, while the gradient sums are still empty: so it
+needs no further memory. A team is one pipeline of workers; if there is only one, it computes the micro-batch twice.
+Digests are linear, so those of a team's members add up to the same, however the team divides the layers.
 
-Holders of copies that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the next
-comparison of the copies shows it.
+Holders of snapshots that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the
+next comparison of the snapshots shows it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -57,7 +57,7 @@ class AllMembers:
 
 
 class PipelineRechecks:
-    """Checks a job of layers for wrong results, by computing micro-batches again and comparing sums and snapshots.
+    """Detects silent data corruption, by computing micro-batches again and comparing sums and snapshots.
 
     Attributes:
         num_compared: the number of micro-batches that were compared before the present step.
@@ -101,7 +101,7 @@ class PipelineRechecks:
         return [self._version, self.referee.rulings_so_far()]
 
     def after_recovery(self, digest: int) -> None:
-        """Give all members the referee's newest decisions on wrong results; `digest` is the restored state's.
+        """Give all workers the newest decisions on silent data corruption; `digest` is the restored state's.
 
         The next step's batches aren't checked, as members may still have gradient sums of it.
         """
@@ -128,7 +128,7 @@ class PipelineRechecks:
     # -- batches -----------------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Run the checks that are due before a step, and decide whether its reduction is audited.
+        """Run the checks for silent data corruption that are due, and decide whether to check the step's reduction.
 
         The gradient sums are left empty. Raises as `Referee.enforce` does. `referee.share` is the fraction of the work
         that is checked.
@@ -143,7 +143,7 @@ class PipelineRechecks:
         self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
 
     def _enforce(self, ruling: Ruling | None) -> None:
-        """Carry out the referee's ruling on a wrong result, if any. Collective; raises as `Referee.enforce` does."""
+        """Act on a wrong result as the referee has decided, if it has. Collective; raises as `Referee.enforce` does."""
         if ruling is not None:
             self._member.world().barrier()
             self._version += 1
@@ -197,7 +197,7 @@ class PipelineRechecks:
         return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, may_have_other_causes=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
-        """Return tasks that share no member, so that separate pipelines can compute the same micro-batch.
+        """Return paths through the stages that share no worker, so that each can compute the same micro-batch.
 
         Each step begins the choice with another task, so that every member has its turn.
         """
@@ -220,14 +220,14 @@ class PipelineRechecks:
         )
 
     def _compute(self, tasks: Sequence[Task], log: OperationLog | None = None) -> list[int]:
-        """Have each team compute its task, and return the digest of each team's gradients."""
+        """Have each pipeline (team) compute its micro-batch, and return the checksum of each one's gradients."""
         team = self._own_team(tasks)
         own_digest = 0 if team is None else self._compute_own_segments(tasks[team], log)
         rows = gather_json(self._member.world(), [team, own_digest])
         return [combine(digest for its_team, digest in rows if its_team == team) for team in range(len(tasks))]
 
     def _compute_own_segments(self, task: Task, log: OperationLog | None) -> int:
-        """Compute this worker's segments of a task, return the digest of their gradients, and clear the sums again."""
+        """Compute this worker's layers for a micro-batch, return their gradients' checksum, and clear the sums."""
         engine = self._engine
         stage = engine.stage
         gradients = stage.gradients
@@ -265,7 +265,7 @@ class PipelineRechecks:
         return SumAudit(self._member.size, self._member.communicator.read) if is_audited else None
 
     def rejects_sums(self, audit: SumAudit | None) -> bool:
-        """Compare the members' digests of a gradient reduction, and return whether it was wrong and must be redone.
+        """Compare the workers' checksums of a gradient reduction, and return whether it was wrong and must be redone.
 
         Without an `audit` nothing is checked. Raises as `Referee.enforce` does.
         """

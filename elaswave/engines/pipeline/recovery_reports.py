@@ -45,7 +45,7 @@ class BufferReport(NamedTuple):
 
 
 def align_weights(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
-    """Give all members the lowest rank's weights before the first step: those of listed modules, and loaded ones."""
+    """Broadcast the first rank's initial weights: those of the script's modules, and those of `load_state_dict`."""
     script_modules = layers.script_modules
     shapes = [parameter.shape for parameter in layers.parameter_table.parameters]
     if not reports[0].has_loaded_weights:
@@ -59,7 +59,7 @@ def align_weights(layers: Layers, group: Group, reports: Sequence[BufferReport])
 
 
 def align_buffers(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
-    """Copy the job's buffers to all members; or the lowest rank's, when no member has the job's yet."""
+    """Broadcast the modules' buffers from a worker that has trained already, or else from the first rank."""
     script_modules = layers.script_modules
     source = next((member for member, report in enumerate(reports) if report.has_job_buffers), 0)
     if any(report.digest != reports[source].digest for report in reports):
@@ -69,10 +69,10 @@ def align_buffers(layers: Layers, group: Group, reports: Sequence[BufferReport])
 
 
 def compare_fingerprints(layers: Layers, group: Group, fingerprints: Sequence[int]) -> None:
-    """Check that all members that built a layer from its LayerSpec got the same values.
+    """Check that all workers that built a layer from its LayerSpec got the same initial weights.
 
-    `fingerprints` has two integers per unit, a fingerprint of its values. Small rounding differences between kinds of
-    processors are allowed, as each element is taken from one member only.
+    `fingerprints` has two integers for each layer and each tied weight. Small rounding differences between kinds of
+    processors are allowed, as each element is taken from one worker only.
     """
     if group.size == 1:
         return
@@ -113,7 +113,7 @@ def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: 
 
 
 def choose_masks(engine: "PipelineEngine", *, are_reused: bool) -> None:
-    """Set whether a dropout that a layer calls again reuses its mask; the first reuse is then told in a warning."""
+    """Set whether a dropout that a layer calls twice reuses its mask, as in old runs; warn at the first reuse."""
     message = (
         "this training began with an earlier release, so a dropout that a layer calls several times keeps "
         "reusing its mask; see docs/upgrading.md"
@@ -138,7 +138,8 @@ class RecoveryReports:
         state_digests: by version, the digest of the whole state.
         scalars: by version, the state that is not per element.
         damaged: shards that members have found damaged and left out, in words.
-        num_intact: members that have the last step completely, with all copies, and have computed nothing of the next.
+        num_intact: members that have the last step completely, with all snapshots, and have computed nothing of the
+        next.
     """
 
     offers: Mapping[str, Sequence[ShardOffer]]
@@ -159,7 +160,7 @@ class RecoveryReports:
 
 
 def gather_recovery_reports(engine: "PipelineEngine", layout_number: int, damaged: set[ShardOffer]) -> RecoveryReports:
-    """Report what this worker holds, except the `damaged` shards, and gather the same from all."""
+    """All-gather which shards and gradients each worker has, without the `damaged` shards, for a recovery."""
     rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout_number, damaged))
     engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
     engine.governor.set_supported_clocks([row["clocks"] for row in rows])
@@ -237,7 +238,7 @@ def _short_digest(value: object) -> str:
 
 
 def _own_report(engine: "PipelineEngine", layout_number: int, damaged: set[ShardOffer]) -> dict[str, Any]:
-    """Return this worker's contribution to a recovery's `RecoveryReports`, as JSON values.
+    """Return what this worker tells all others in a recovery, as JSON values.
 
     It tells which shards the worker has, except the `damaged` ones, what it has computed of the interrupted step, and
     the values that must be equal on all members.

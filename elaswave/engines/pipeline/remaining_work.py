@@ -57,7 +57,7 @@ def find_remaining_work(
     had_damaged_weights: bool,
     scales: Scales = FIRST,
 ) -> RemainingWork:
-    """Distribute the part of the step for which no survivor has gradient sums.
+    """Find the layers and micro-batches of an interrupted step whose gradients are lost, and assign them anew.
 
     If the step was computed with damaged weights, nothing of it is kept. `scales` are those of the restored version. A
     member may have newer ones, if the step was about to be computed again with them; only sums in the newest scales are

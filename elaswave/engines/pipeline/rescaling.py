@@ -1,4 +1,4 @@
-"""The scales of exact sums in a step of layers; `numerics.scales` has the rule."""
+"""Rescales a pipeline's fixed-point gradient sums when gradients don't fit; `numerics.scales` has the rule."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -30,7 +30,7 @@ def encode_fit(engine: "PipelineEngine") -> Sequence[int] | np.ndarray:
 
 
 def needs_rescaling(engine: "PipelineEngine", vote: Vote) -> bool:
-    """Return whether the step must be computed again, as gradients were too large or small for their scales."""
+    """Return whether the step must be computed again, as gradients did not fit the range of their fixed-point sums."""
     if not vote.fit:
         return False
     too_large, too_small = scales.decode(vote.fit, _exponents(engine), squared=_sums_squares(engine))
@@ -38,7 +38,7 @@ def needs_rescaling(engine: "PipelineEngine", vote: Vote) -> bool:
 
 
 def rescale_and_compute_again(engine: "PipelineEngine") -> None:
-    """Agree on scales that the gradients fit, and compute this worker's part of the whole step again.
+    """Agree on fixed-point scales that the gradients fit, and compute this worker's part of the step again.
 
     If a member is lost meanwhile, members that have the new scales by then share them in the recovery.
     """

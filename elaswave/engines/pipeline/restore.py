@@ -168,9 +168,10 @@ class Origin:
 def choose_origin(
     engine: "PipelineEngine", new_number: int, is_intact: bool
 ) -> tuple[RecoveryReports, Origin, tuple[int, ...]]:
-    """Choose the state to restore, leaving out shards that are found damaged.
+    """Choose the newest state that the workers' shards and snapshots cover, without those found corrupted.
 
-    Returns the survey, the origin, and per unit the digest that its weights must have.
+    Returns the workers' reports, where that state is, and the digest that each unit of weights (a layer's, or a tied
+    weight) must have.
 
     When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
     the state differs from its announced digest, and no single part is known to be wrong.
@@ -270,7 +271,7 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
 
 
 def _origin_in_members(engine: "PipelineEngine", decision: RestorePlan, reports: RecoveryReports) -> Origin:
-    """Describe the chosen state that the members hold, with the shards and snapshots that this worker has of it."""
+    """Describe where the state to restore lies among the survivors, with the shards of it that this worker has."""
     kept = engine.state.kept_shards()
     source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
@@ -308,10 +309,10 @@ def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, S
 
 
 def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]:
-    """Return this worker's part of the digests that verify a state before it is restored.
+    """Return this worker's part of the checksums that verify a state before it is restored.
 
-    First comes the digest of its shards, then that of their weights in each unit. The sum over all workers is the
-    digest of the whole state.
+    First comes the checksum of its shards, then that of their weights in each unit (a layer's weights, or a tied
+    weight). The sum over all workers is the checksum of the whole state.
     """
     bounds = stage.layers.parameter_table.unit_bounds
     units = [combine(digests.units[unit] for digests in part_digests) for unit in range(len(bounds))]
@@ -414,9 +415,11 @@ def _make_empty_shards(engine: "PipelineEngine", number: int) -> LocalShards:
 
 
 def restore(engine: "PipelineEngine", *, is_intact: bool = False) -> Restored:
-    """Give this worker everything that it needs to continue in the new layout.
+    """Recover this worker's state after the members have changed, and return what it needs to continue the step.
 
-    When all is intact, no digests are computed here, as the next vote proves the whole state in any case.
+    This chooses the state to restore, builds the worker's new layers, fetches their weights, and prepares the
+    background migration of the optimizer's state. When all is intact, no digests are computed here, as the next vote
+    verifies the whole state in any case.
     """
     stage = engine.stage
     for earlier in engine.state.kept_shards():
@@ -468,9 +471,10 @@ def restore(engine: "PipelineEngine", *, is_intact: bool = False) -> Restored:
 
 
 def _fetch_weights(engine: "PipelineEngine", origin: Origin) -> tuple[int, dict[str, list[int]]]:
-    """Give every member the weights that it lacks for its new layers, from the old shards. Collective.
+    """Give every worker the weights that it lacks for its new layers, from the old shards. Collective.
 
-    Returns bytes received here, and by worker id the units for which it has gradient sums set aside.
+    Returns the bytes received here. It also returns, by worker id, the units (layers or tied weights) that have moved
+    away from that worker, and for which it still has gradient sums.
     """
     stage = engine.stage
     weights = stage.weights
@@ -530,7 +534,7 @@ def _make_migration(
 
 
 def _remap_shards(engine: "PipelineEngine", shards: LocalShards, origin: Origin) -> Remap:
-    """Prepare the transfer that fills the new shards from `origin`; a worker that keeps its shard only sends."""
+    """Prepare the transfer of optimizer state from the old shards to the new; who keeps its shard only sends."""
     move = origin.layout, shards.layout, origin.holders, engine.plan.worker_ids
     if shards is origin.source:
         plan, target = diff(*move), NO_TARGET

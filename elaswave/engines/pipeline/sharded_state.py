@@ -1,10 +1,11 @@
-"""The sharded state on one worker: its shard and copies in a layout, and the checks of its digests.
+"""The sharded state on one worker: its shard and snapshots in a layout, and the checks of its digests.
 
 A worker is in one layout, which may still be filled. Until a vote or a commit has proved it complete on every member,
 the last complete layout is kept beside it, and another fault goes back to that one. If replacements take the very
 places of failed workers, the survivors stay in their layout, and only the replacements' parts of it are filled.
 
-A healthy job has two versions of each shard and copy. While workers join, it has one version in each of two layouts.
+A healthy job has two versions of each shard and snapshot. While workers join, it has one version in each of two
+layouts.
 """
 
 from bisect import bisect_right
@@ -50,6 +51,7 @@ def digest_before_and_after(
     """Return the digest of a shard before a step, and its digests after the step.
 
     This works on any device, with a single synchronisation.
+    The latter include a checksum of the shard's weights in each unit (a layer's weights, or a tied weight).
 
     Args:
         bounds: the element ranges of all units.
@@ -82,7 +84,7 @@ def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Shar
 
 
 def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
-    """Pack what holders need to repeat the optimizer's step on a snapshot; see `ShardSnapshot`.
+    """Pack what the holders of a snapshot need to repeat the optimizer's step on it; see `ShardSnapshot`.
 
     That is the gradient, and as a second row the weights to `start` from, if they differ from the committed ones.
     """
@@ -92,11 +94,11 @@ def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tens
 
 @dataclass(slots=True, kw_only=True)
 class LocalShards:
-    """A worker's own shard, and its snapshots (`copies`) of other shards, in one layout.
+    """A worker's own optimizer shard, and its snapshots of other workers' shards, in one layout.
 
     Attributes:
         index: the index of the worker's own shard.
-        mode: how the copies follow their owners.
+        mode: how the snapshots follow their owners.
         owners: the worker id of each shard's owner.
         is_verified: every member has proved that its part of this layout has arrived; before that, recovery can't use
         it.
@@ -147,7 +149,7 @@ class LocalShards:
         return self.is_verified and version in self.digests and all(version in copy.versions for copy in copies)
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
-        """Return functions that touch the memory that the next step fills; call this before this step's snapshots.
+        """Return functions that page in the memory that the next step fills; call this before this step's snapshots.
 
         The functions overwrite that memory, so there are none for a layout that is in use already.
         """
@@ -160,12 +162,12 @@ class LocalShards:
         return [*tasks, *(task for copy in with_two_versions for task in copy.prefault_tasks())]
 
     def free_before(self, version: int) -> None:
-        """Free the memory that only a rollback behind this version needs, in the shard and in all snapshots."""
+        """Free the state of the step before `version`, which only a rollback needs, in the shard and all snapshots."""
         for shard in (self.optimizer, *self.snapshots.copies.values()):
             shard.free_before(version)
 
     def resume_at(self, version: int, owners: Sequence[str], holders: Sequence[Sequence[int]]) -> None:
-        """Continue in this layout with other members, in which this worker keeps the same shards.
+        """Roll the shard and the snapshots back to step `version`, and keep them in use with replaced workers.
 
         Only what is newer than `version` is dropped: the state survives as many further failures as before.
         """
@@ -226,7 +228,7 @@ class LocalShards:
         return slot, old_digest, new_digests
 
     def update_snapshots(self) -> None:
-        """Bring all snapshots to the version that was just committed, so that the next update can follow."""
+        """Bring all snapshots to the step that was just committed: repeat its update, or send the new state."""
         if self.mode is SnapshotMode.GRADIENT:
             for copy in self.snapshots.copies.values():
                 copy.apply_update_in_place()
@@ -234,10 +236,10 @@ class LocalShards:
             self.snapshots.start_state(*self.optimizer.committed_slot())
 
     def update_orphaned_snapshots(self, alive: Collection[str]) -> None:
-        """Apply the last update to snapshots whose owner is not `alive`, so that its newest state can be restored.
+        """Apply the last gradient to snapshots whose owner has failed, so that its newest state can be restored.
 
-        Copies of others keep an older version instead, in case that a newer one is damaged. A damaged copy stays as it
-        is, as its next version would be damaged without anybody noticing.
+        Snapshots of workers that are `alive` keep an older version instead, in case that a newer one is corrupted. A
+        corrupted snapshot stays as it is, as its next version would be corrupted without anybody noticing.
         """
         copies = self.snapshots.copies.items()
         lagging = {
@@ -301,7 +303,7 @@ class ShardedState:
         return [shards for shards in (self._current, self._previous) if shards is not None]
 
     def next_number(self, epoch: int) -> int:
-        """Return the number for a new layout in the view of an epoch.
+        """Return the id for a new shard layout in the membership epoch `epoch`.
 
         It is the same on all members, and larger than all numbers before.
         """
@@ -309,7 +311,7 @@ class ShardedState:
         return max(epoch << GENERATION_BITS, before + 1)
 
     def release(self) -> None:
-        """Stop copies and transfers that can't complete after a failure; copies that have arrived count."""
+        """Stop the migration and the snapshot transfers after a failure; snapshots that have arrived are kept."""
         if self._migration is not None:
             self._migration.abandon()
         for shards in self.kept_shards():
@@ -323,9 +325,10 @@ class ShardedState:
         weight_digests: tuple[int, ...],
         source: LocalShards | None,
     ) -> None:
-        """Switch to a layout, which the migration fills from `source`; another fault goes back to that one.
+        """Switch to the shards of a new layout, which the migration fills from `source`, the old shards.
 
-        `source` need not be the newest layout that is complete here: other members may have missed the proof of that.
+        Another failure goes back to `source`. That need not be the newest layout that is complete here: other members
+        may have missed its verification.
         """
         self._previous = None if source is shards else source
         self._current = shards
@@ -338,7 +341,7 @@ class ShardedState:
         self._previous = None
 
     def commit(self, step: int, shard_digests: Sequence[int], unit_digests: Sequence[int]) -> int:
-        """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
+        """Commit the optimizer's step, store the shards' and weights' checksums, and return the whole state's."""
         self.shards.optimizer.commit()
         self.shards.record_digests(step, shard_digests)
         self.weight_digests = tuple(unit_digests)
@@ -347,7 +350,7 @@ class ShardedState:
 
     @property
     def arrived_digest(self) -> int:
-        """Digest of the own shard as it arrived in a new layout; 0 once the layout is proved complete."""
+        """Digest of the own shard as it arrived in a new layout; 0 once the layout is verified."""
         return self.migration.digest if self.migration.state is not MigrationState.VERIFIED else 0
 
     def damaged_snapshots(self, step: int) -> int:
@@ -357,7 +360,7 @@ class ShardedState:
         return len(self.shards.damaged_snapshots(step)) if scrubbed else 0
 
     def check_vote(self, step: int, vote: Vote) -> None:
-        """Check that all members computed with the weights committed in `step`; and that a new layout is intact."""
+        """Raise if the workers' vote shows corrupted weights, snapshots or migrated shards of the committed `step`."""
         if self.migration.state is not MigrationState.VERIFIED:
             self.check_arrived(step, vote.digests)
         if vote.damaged_weights:
@@ -371,7 +374,7 @@ class ShardedState:
             raise self._damage_error(step, f"the live state of shards {wrong} of step {step} is not what was committed")
 
     def check_arrived(self, step: int, digests: tuple[int, ...]) -> None:
-        """Check that the state of `step` arrived in a new layout as it was sent; this proves the layout complete."""
+        """Compare the checksums of all migrated shards with the old state's, and mark the new layout as verified."""
         if combine(digests) != self._digest:
             raise self._damage_error(step, f"what arrived of step {step} in a new layout is not what was sent")
         self.shards.record_digests(step, digests)

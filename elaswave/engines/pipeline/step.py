@@ -1,8 +1,8 @@
 """The second half of a step: reduce, vote, update, gather, commit.
 
 Two phases make a step atomic. The vote is an all-reduce to which each member contributes only when its shard of the
-gradient and the copies of the previous step are complete. A member with the result knows that this holds for all. From
-then on any survivor can finish the step or roll it back, until the next vote.
+gradient and the snapshots of the previous step are complete. A member with the result knows that this holds for all.
+From then on any survivor can finish the step or roll it back, until the next vote.
 
 If a worker fails once the holders of its snapshots have its gradient, the recovery commits that step, and waits for the
 migration. On CPUs, the gradient travels directly after the optimizer's step.
@@ -73,7 +73,7 @@ class PipelineStep:
         self._speed_reports: list[Sequence[int]] = []
 
     def reduce(self) -> None:
-        """Reduce the gradients and vote on the step, computing it again until the gradients fit their scales."""
+        """Reduce the gradients, and all-reduce loss and norm; repeat the step until its fixed-point sums fit."""
         engine = self._engine
         member = engine.member
         step = member.step + 1
@@ -91,7 +91,7 @@ class PipelineStep:
         self._gradient = gradient
 
     def update(self) -> None:
-        """Compute the next version of this member's shard, and gather the new weights."""
+        """Step the optimizer on this worker's shard, and all-gather the new weights."""
         engine = self._engine
         member = engine.member
         shards = engine.shards
@@ -139,7 +139,7 @@ class PipelineStep:
         return self.result(step, engine.state.commit(step, summaries["shards"], summaries["units"]))
 
     def result(self, step: int, digest: int) -> StepResult:
-        """Return the result of the step that the last vote has accepted."""
+        """Return the loss, duration and checksum of a step that all workers have accepted."""
         open_step = self._engine.open_step
         assert self._accepted is not None
         return StepResult(
@@ -181,7 +181,7 @@ class PipelineStep:
         engine.open_step.close()
 
     def secure(self) -> None:
-        """Renew the snapshots, start a checkpoint if one is due, and take in the members' clocks and speeds."""
+        """Do the work after a commit: update the snapshots, start a due checkpoint, and note the workers' speeds."""
         engine = self._engine
         member = engine.member
         retain_freed_memory()
@@ -196,9 +196,9 @@ class PipelineStep:
 
 
 def _transport_fields(engine: "PipelineEngine") -> CommitFields:
-    """Return the commit event's fields about the collective backend.
+    """Return the fields of the commit event that say which collective backend was used.
 
-    A step counts as carried by NCCL only if its activations were, too.
+    NCCL is only named if it has also sent the activations.
     """
     collective_backend = engine.member.collective_backend
     fields = collective_backend.event_fields()  # in every step, or its staging would count for the next one
@@ -206,7 +206,10 @@ def _transport_fields(engine: "PipelineEngine") -> CommitFields:
 
 
 def _reduce_and_vote(engine: "PipelineEngine") -> tuple[torch.Tensor, Vote]:
-    """Reduce the gradients and vote; return this member's shard of the summed gradient, and the checked vote."""
+    """Reduce-scatter the gradients, then all-reduce the workers' losses, norms and checksums (the vote).
+
+    Returns this worker's shard of the summed gradient, and the vote, which has been checked for corrupted state.
+    """
     with engine.member.part(StepPart.REDUCE):
         reduce_by_backend = partial(_reduce_audited, engine, engine.migration.take_sums())
         groups = groups_for_backend(engine)
@@ -322,7 +325,7 @@ def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers
 
 
 def _vote(engine: "PipelineEngine", gradient: torch.Tensor) -> Vote:
-    """All-reduce the members' ballots, and return the result: the step's loss, gradient norm and damage counts.
+    """All-reduce each worker's record of the step, and return the result: loss, gradient norm and corruption counts.
 
     Raises CorruptState unless every micro-batch was counted exactly once.
     """
@@ -350,7 +353,7 @@ def _vote(engine: "PipelineEngine", gradient: torch.Tensor) -> Vote:
 
 
 def _fill_in_ballot(engine: "PipelineEngine", gradient: torch.Tensor) -> Ballot:
-    """Collect this member's losses, summed layers, squared norm and damage counts for the vote."""
+    """Collect what this worker adds to the step's all-reduce: losses, summed layers, squared norm and checksums."""
     member = engine.member
     shards = engine.shards
     stage = engine.stage

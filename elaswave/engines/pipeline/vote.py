@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from elaswave.engines.pipeline.sharded_state import LocalShards
 
 SLOTS_PER_MICRO_BATCH = 5
-DAMAGE_SLOTS = 2  # for units of weights, and copies of shards
+DAMAGE_SLOTS = 2  # for units of weights, and snapshots
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,7 +134,7 @@ class _Sections:
     """The int64 values of a vote, zeros by default, with a view of each section."""
 
     def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
-        """Split `values`, or new zeros, into the vote's sections; the first five have one entry per micro-batch."""
+        """Split the flat buffer of a step's all-reduce, or new zeros, into its fields; five are per micro-batch."""
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
         lengths += [size.num_row_words, size.num_experts, size.num_shards]
@@ -156,7 +156,7 @@ class _Sections:
 
 
 def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
-    """Encode this worker's ballot as int64 values, to be summed over all workers.
+    """Encode this worker's losses, counts and checksums of a step as int64 values, to be all-reduced.
 
     An overflow of the sum wraps around, which is right for bit patterns.
     """
@@ -184,7 +184,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
 
 
 def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) -> Vote:
-    """Decode the sum of all ballots; raises CorruptState if a loss or gradient is missing, or there more than once."""
+    """Decode the all-reduced records of a step; raise CorruptState unless each loss and gradient counts once."""
     sections = _Sections(size, total.numpy())
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
@@ -204,7 +204,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
 
 
 def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
-    """Raise CorruptState unless the summed ballots have each micro-batch's loss and gradients exactly once."""
+    """Raise CorruptState unless the workers together have each micro-batch's loss and gradients exactly once."""
     problems = list[str]()
 
     def check(counts: np.ndarray, wanted: int, rule: str) -> None:

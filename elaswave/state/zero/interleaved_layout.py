@@ -1,9 +1,23 @@
-"""How optimizer state is divided into shards.
+"""Interleaved ZeRO: each layer's optimizer state is sharded separately, so that moving a layer moves no other state.
 
-Interleaved, as in ElasWave (https://arxiv.org/abs/2510.00606): every unit is divided separately, so that moving a layer
-needs only disjoint rank-to-rank transfers, and no other state moves. Contiguous, as in ZeRO
-(https://arxiv.org/abs/1910.02054): the flat buffer of all units that the same members hold is divided. In both, members
-are in ascending order within every unit, so layouts for similar numbers of members overlap.
+Ordinary ZeRO (https://arxiv.org/abs/1910.02054) cuts one *contiguous* buffer of all layers of a stage. When a layer
+leaves or joins that buffer, all its boundaries shift. The *interleaved* layout of ElasWave
+(https://arxiv.org/abs/2510.00606) needs only disjoint rank-to-rank transfers of that layer. Here layer C moves from the
+stage of workers 0 and 1 to that of workers 2 and 3. Each digit is the owner of an element:
+
+                    contiguous                  interleaved
+    layer           A    B    C    D            A    B    C    D
+    before          0000 0011 1111 2233         0011 0011 0011 2233
+    after           0000 1111 2222 3333         0011 0011 2233 2233
+    moves                ^^   ^^^^ ^^                     ^^^^
+
+A *unit* is what is cut separately: the parameters of one layer, or one tied weight. A *bucket* is a set of units with
+the workers (members) that share them. In both layouts the members are in ascending order within every unit, so layouts
+for similar numbers of members overlap.
+
+`cut` makes a `Layout`, and `route` lists the transfers from one layout to another.
+
+Read next: `remap` carries those transfers out, and `optimizer` steps a shard.
 """
 
 from bisect import bisect_right
@@ -54,7 +68,7 @@ class Layout:
         return count(self.shards[shard])
 
     def spans(self, bucket: int) -> tuple[Ranges, ...]:
-        """Return for each member of a bucket its (start, stop) ranges in the bucket's local order.
+        """Return the (start, stop) ranges that each worker owns in the flat buffer of a bucket of layers.
 
         Adjacent ranges are merged.
         """
@@ -72,7 +86,7 @@ class Layout:
         return tuple(by_member)
 
     def pieces(self, shard: int) -> tuple[tuple[int, Ranges], ...]:
-        """Return for each bucket of a member its number, and the ranges that it takes up in that member's `shard`."""
+        """Return the number of each bucket of layers that a worker holds, with its ranges in that worker's shard."""
         offsets = _offsets(self.unit_sizes)
         ranges_by_bucket = {
             number: list[Range]() for number, (_, members) in enumerate(self.buckets) if shard in members
@@ -96,7 +110,9 @@ def cut(
     chunk: int = CHUNK,
     buckets: Sequence[tuple[Sequence[int], Sequence[int]]] | None = None,
 ) -> Layout:
-    """Assign every element to exactly one shard; by default there is one bucket with everything.
+    """Divide the optimizer's state into ZeRO shards; `unit_sizes` has the elements of each layer or tied weight.
+
+    By default there is one bucket, so that all workers share all units.
 
     Interleaved: how a unit is divided depends only on the number of members of its bucket, not on other units there. So
     a unit that joins or leaves a bucket moves no others. Per run of adjacent units in a bucket, a member's part differs
@@ -137,6 +153,7 @@ def cut(
 def _checked_buckets(
     buckets: Sequence[tuple[Sequence[int], Sequence[int]]] | None, num_units: int, num_shards: int
 ) -> tuple[Bucket, ...]:
+    """Return the buckets as tuples; raise ValueError unless each unit (layer or tied weight) is in exactly one."""
     if buckets is None:
         return ((tuple(range(num_units)), tuple(range(num_shards))),)
     checked = tuple((tuple(units), tuple(members)) for units, members in buckets)
@@ -155,7 +172,7 @@ def _checked_buckets(
 
 
 def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
-    """Return the global boundaries of the members' parts in the interleaved layout, (units, num_members + 1).
+    """Cut each layer (unit) into a part for each worker, and return the global bounds, (units, num_members + 1).
 
     Rounding to chunks gives a shard too much or too little of one unit; this is corrected in the next unit, so the
     error of a whole shard does not grow with the number of units.
@@ -175,9 +192,9 @@ def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk
 
 
 def _contiguous(sizes: np.ndarray, begins: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
-    """Return the global boundaries of the members' parts in the contiguous layout, (units, num_members + 1).
+    """Cut the concatenated layers (units) into equal parts, as ZeRO does, each rounded to the nearest chunk.
 
-    They cut the whole into equal parts, and each is rounded to the nearest chunk.
+    Returns the global bounds of the workers' parts within each unit, (units, num_members + 1).
     """
     local = np.concatenate(([0], np.cumsum(sizes)))
     wanted = np.arange(num_members + 1) * local[-1] // num_members
@@ -200,7 +217,7 @@ class Transfer:
 
 
 def route(old: Layout, new: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str]) -> tuple[Transfer, ...]:
-    """Return transfers that give every element of every new shard a source.
+    """Return the transfers that reshard from the `old` layout to the `new` one; `owners` are the new workers.
 
     They ascend by element; adjacent ranges are merged.
 

@@ -85,6 +85,7 @@ class ShardedOptimizer:
         *,
         allocate: Callable[..., torch.Tensor] = allocate,
     ) -> None:
+        """Allocate two buffers (slots) for the shard, and make parameters that are views of its parameter groups."""
         self.rule = rule
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
@@ -136,7 +137,7 @@ class ShardedOptimizer:
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int | None = None) -> ShardSlot:
-        """Return the tensors and scalars of a version, by default the committed one; KeyError if it is not here."""
+        """Return the shard's state after step `version`, by default the committed one; KeyError if it is not here."""
         version = self.committed if version is None else version
         for slot in self._slots:
             if version is not None and slot.version == version:
@@ -144,20 +145,20 @@ class ShardedOptimizer:
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
     def initialise(self, master: torch.Tensor) -> None:
-        """Commit version 0: these master weights, and no optimizer state yet."""
+        """Set the state before the first step: these master weights, and no optimizer state yet."""
         slot = self.staging()
         slot.raw.zero_()
         slot.tensors[MASTER].copy_(master)
         self.adopt(0, {FRESH: True})
 
     def staging(self) -> ShardSlot:
-        """Invalidate all versions, and return the committed slot to be filled; nothing is committed until `adopt`."""
+        """Invalidate both buffers, and return one to load a state into; nothing is committed until `adopt`."""
         for slot in self._slots:
             slot.version = None
         return self._slots[self._current]
 
     def adopt(self, version: int, scalars: Scalars) -> None:
-        """Commit the state that was written into `staging()` as this version.
+        """Commit the state that was loaded into `staging()` as that of step `version`.
 
         `scalars`: the state that isn't per element, such as step counts. Raises ConfigError if they are of other
         parameter groups.
@@ -182,14 +183,14 @@ class ShardedOptimizer:
         touch_pages(self._slots[self._other].raw)
 
     def free_before(self, version: int) -> None:
-        """Free the memory of the previous version, if this is the newest one; a new slot takes none until a step."""
+        """Free the buffer with the state before step `version`, if that is the newest step."""
         if self.versions == (version, version - 1):
             self._slots[self._other] = ShardSlot(self.rule.schema.kinds, self.num_elements)
             self._views[self._other] = self._views_of(self._slots[self._other])
 
     @torch.no_grad()
     def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:
-        """Compute the next version of weights and state in the other slot, and return it; the committed one stays.
+        """Step the optimizer into the second buffer (slot), and return that; the committed state stays for a rollback.
 
         Args:
             gradient: the reduced gradient, as float32 or fixed-point sums; it is not changed.
@@ -217,7 +218,7 @@ class ShardedOptimizer:
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        """Fill the other slot by an optimizer that reads one slot and writes another; for the arguments, see `step`."""
+        """Step an out-of-place optimizer from the committed buffer into the other one; see `step` for the arguments."""
         source = self._slots[self._current].tensors
         target = self._slots[self._other].tensors
         weights = source[MASTER] if start is None else start
@@ -248,7 +249,7 @@ class ShardedOptimizer:
         self.select((self.committed or 0) + 1)  # the version that `step` has computed
 
     def discard(self, version: int) -> None:
-        """Drop this version if it is in the slot that isn't committed, as after a step that doesn't count."""
+        """Drop the uncommitted state of step `version`, as after a step that doesn't count."""
         slot = self._slots[self._other]
         if slot.version == version:
             slot.version = None
@@ -360,7 +361,7 @@ class DeviceOptimizer(ShardedOptimizer):
         return [ShardSlot(self.rule.schema.kinds, self.num_elements, allocate_on_device) for _ in range(2)]
 
     def on_device(self, version: int) -> ShardSlot:
-        """Return a version in the device's memory; it is copied from the host if only that has it."""
+        """Return the shard's state after step `version` on the device; it is copied there if only the host has it."""
         index = self._slots.index(super().state(version))
         on_device = self._working_slots[index]
         on_host = self._slots[index]
@@ -384,7 +385,7 @@ class DeviceOptimizer(ShardedOptimizer):
         return self._working_slots[self._slots.index(slot)]
 
     def arrival(self, slot: ShardSlot, num_weights: int | None = None) -> torch.Event | None:
-        """Return the event after which a host slot has this many weights, by default all; None if it has them."""
+        """Return the event after which a host buffer has received this many weights, by default all; None if it has."""
         arrivals = self._arrivals.get(self._slots.index(slot), [])
         wanted = self.num_elements if num_weights is None else num_weights
         return next((event for arrived, event in arrivals if arrived >= wanted), None)
@@ -404,6 +405,7 @@ class DeviceOptimizer(ShardedOptimizer):
         self._current = self._slots.index(super().state(version))
 
     def staging(self) -> ShardSlot:
+        """Wait for copies to the host, invalidate all buffers, and return a host buffer to load a state into."""
         for index, on_device in enumerate(self._working_slots):
             self._await_slot(index)
             on_device.version = None
@@ -440,7 +442,7 @@ class DeviceOptimizer(ShardedOptimizer):
         self._copy_to_host(index)
 
     def _prepare_step(self) -> tuple[int, ShardSlot]:
-        """Make sure that the device has the committed version; returns the index and memory of the next one."""
+        """Make sure that the device has the committed state; return the index and buffer for the next step's state."""
         committed = self.committed
         index = self._other
         assert committed is not None

@@ -60,7 +60,7 @@ class Remap:
 
     Args:
         group: a group with all workers of the plan; every member runs its part of the plan with equal options.
-        plan: where every element comes from: the result of `layout.route`, `supply` or `addends`.
+        plan: where every element comes from: the result of `interleaved_layout.route`, `supply` or `addends`.
         sources: what this worker has, such as old shards at the agreed version, by `Transfer.shard`; it must not change
             until everything has been sent.
         kinds: tensors to move, and their dtype in messages. Tensors of another dtype are rounded once at the source,
@@ -68,7 +68,7 @@ class Remap:
         add: add to the target instead of overwriting it; then an element may come from several sources. Values already
             in the target count, so the plan must not contain them. Floats are added in the order in which the plan
             first names their sources.
-        low_priority: let messages of other tags pass, see `Group.isend`.
+        low_priority: let messages of other tags overtake these, see `Group.isend`.
         tag: the tag of the messages; must differ between concurrent plans.
     """
 
@@ -84,6 +84,7 @@ class Remap:
         low_priority: bool = False,
         tag: int = TAG,
     ) -> None:
+        """Pick this worker's sends and receives from the `plan` of a resharding; nothing is posted yet."""
         self._group = group
         self._own_id = group.members[group.rank]
         self._plan = plan
@@ -148,7 +149,7 @@ class Remap:
         self._packed = []
 
     def local_copies(self) -> list[Callable[[], object]]:
-        """Return functions that copy local data, piece by piece; they need no messages."""
+        """Return functions that copy, piece by piece, the parts of the new shard that this worker has already."""
         copies: list[Callable[[], object]] = []
         for run in self._local_runs():
             for start in range(0, run.size, PIECE_ELEMENTS):

@@ -74,7 +74,7 @@ def holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None = 
 
 @lru_cache(maxsize=8)  # when a spare replaces a worker at once, the next view has the same members in this respect
 def _holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None) -> tuple[tuple[int, ...], ...]:
-    """Compute `holders`: each copy goes a fixed shift around the circle of members, and flawed ones are moved."""
+    """Choose the workers that keep each shard's snapshots: shift around a ring of workers, and fix bad placements."""
     size = len(domains)
     domain_of = _codes(domains)
     stage_of = _codes(range(size) if stages is None else stages)
@@ -161,7 +161,7 @@ def _shifts(domains: np.ndarray) -> set[int]:
 def _exchange_holders(
     domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray], holder_of: np.ndarray
 ) -> None:
-    """Let pairs of owners exchange their holders, while that removes a useless copy or one in its own stage."""
+    """Let pairs of shards swap the holders of their snapshots, while that removes a useless or same-stage one."""
     positions = np.arange(len(domains))
 
     def weights(owners: np.ndarray, held_by: np.ndarray) -> np.ndarray:
@@ -187,7 +187,7 @@ def _exchange_holders(
 def _flaws(
     domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray], owners: np.ndarray, holder_of: np.ndarray
 ) -> np.ndarray:
-    """Return the flaws of a copy of each owner's shard at position `holder_of`, the worst first, (4, owners) bool.
+    """Return what is bad about placing each owner's snapshot at `holder_of`, the worst first, (4, owners) bool.
 
     In order: the copy is useless, as its owner or another copy is there; it is in its owner's domain; it is in its
     owner's stage; it is in the domain of an earlier copy.
@@ -201,9 +201,9 @@ def _flaws(
 
 
 def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostState:
-    """Choose the newest version, then the newest layout, of which the survivors have all shards.
+    """Choose the newest step, then the newest layout, of which the survivors have all shards or snapshots.
 
-    `offers`: by worker id. Without a complete version, return a `LostState`.
+    `offers` has, by worker id, the shards that each one has. Without a complete step, return a `LostState`.
     """
     # By (version, layout), then by shard: (is a copy, worker id), so that owners sort first.
     by_state: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
@@ -267,7 +267,7 @@ def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[s
 def _most_complete(
     by_state: Mapping[tuple[int, int], Mapping[int, object]], num_shards: Mapping[int, int]
 ) -> LostState:
-    """Describe the version that lacks the fewest shards, for the error when no version can be restored."""
+    """Describe the step that lacks the fewest shards, for the error when no step can be restored."""
     if not by_state:
         return LostState(layout_epoch=None, version=None, shards=())
     # A key is (version, layout); on a tie, the newest wins.

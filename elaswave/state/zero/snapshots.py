@@ -1,13 +1,28 @@
-"""Copies of shards: in every step, each worker's shard is brought up to date at neighbours, in case that it is lost.
+"""In-memory snapshots: other workers keep a copy of each optimizer shard, so that a failure needs no checkpoint.
 
-ElasWave, https://arxiv.org/abs/2510.00606; in-memory copies at peers as in Gemini,
-https://doi.org/10.1145/3600006.3613145.
+With ZeRO, each shard has one *owner*, and would be lost with it. So its *holders* keep a snapshot in host memory, which
+follows the owner in every step (ElasWave, https://arxiv.org/abs/2510.00606; copies at peers as in Gemini,
+https://doi.org/10.1145/3600006.3613145). A *version* is a shard's state after the step with that number. An *update* is
+the shard's reduced gradient, from which a holder can compute the next version just as the owner does:
 
-Before a step is committed, `start_update` sends its gradient, from which a holder can compute the new version as the
-owner does. After the commit, the holder does so, or `start_state` sends the new state, while the next forward runs.
-`finish` must return before the vote of the next step: then the previous version and the gradient can be dropped.
-Without updates, as from DeepSpeed and from accelerators without NCCL, copies are a step behind until the new state has
-arrived.
+                     owner                              holder has
+    step 8           steps its optimizer                version 7
+                     `start_update`  -- gradient -->    version 7 and the update to 8
+    commit of 8
+    step 9           `start_state`   -- version 8 -->   (travels during forward and backward)
+                     `finish`, before the vote          version 8
+
+If the owner fails between the two messages, the holder makes version 8 by `apply_update`. With
+`snapshot.mode = "gradient"` no state travels: the holder calls `apply_update_in_place` after each commit.
+
+`finish` must return before the vote of the next step, as the previous version and the gradient are dropped after that.
+Without updates, as from DeepSpeed and from accelerators without NCCL, a snapshot is one step old until the new state
+has arrived.
+
+`Snapshots` sends this worker's shard, and has a `ShardSnapshot` for each shard that it holds.
+
+Read next: `snapshot_ring` chooses the holders, and the version to restore. `engines.pipeline.sharded_state` makes the
+calls above.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -28,17 +43,17 @@ from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
 from elaswave.state.zero.schema import UpdateRule
 from elaswave.state.zero.snapshot_ring import ShardOffer
 
-DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
-Placements = Container[tuple[int, int]]  # of copies: the shard, and the member that holds it
+DEVICE_BLOCK = 1 << 24  # elements of a snapshot that a device steps at a time
+Placements = Container[tuple[int, int]]  # of snapshots: the shard, and the member that holds it
 
 
 class ShardSnapshot:
-    """A copy of a shard, which receives whole versions, or updates: what the next version is computed from.
+    """A copy of another worker's shard, which receives whole states, or the gradients (updates) that lead to them.
 
     An update is the reduced gradient, float32, in one row; and in a second one the weights to start from, if these
-    aren't those of the version before. A new version is made in memory that no complete one uses, `other_slot`, so the
-    previous one is available until `accept`. Only `apply_update_in_place` overwrites a version, so a copy that follows
-    its owner in that way needs memory for one.
+    aren't those of the version before. A new version is made in `other_slot`, so the previous one is available until
+    `accept`. Only `apply_update_in_place` overwrites a version, so a snapshot that follows its owner in that way needs
+    memory for one.
 
     Args:
         rule: the optimizer's update rule; without it, updates can't be applied.
@@ -47,6 +62,7 @@ class ShardSnapshot:
     def __init__(
         self, ranges: Sequence[tuple[int, int]], kinds: Mapping[str, torch.dtype], rule: UpdateRule | None = None
     ) -> None:
+        """Reserve two buffers (slots) for a snapshot of the elements `ranges`, with a tensor for each of `kinds`."""
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
         self._complete = ShardSlot(kinds, self.num_elements)  # a slot takes memory only once it is written
@@ -69,11 +85,11 @@ class ShardSnapshot:
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
-        """Return functions that touch the memory of a new copy which its first version does not fill."""
+        """Return functions that touch the memory of a new snapshot which its first version does not fill."""
         return [partial(touch_pages, self._complete.raw)]
 
     def prefault_update(self) -> None:
-        """Touch the host memory in which a new copy receives its first update."""
+        """Touch the host memory in which a new snapshot receives its first update."""
         if self.num_elements:
             touch_pages(self.update_target(1)[0].view(torch.uint8))
 
@@ -84,14 +100,14 @@ class ShardSnapshot:
         return self.other_slot.raw
 
     def accept(self, version: int, scalars: Scalars) -> None:
-        """Make the version that was built or received the complete one; the one before stays in the other slot."""
+        """Make the buffer that was just filled the snapshot of step `version`; the other keeps the step before."""
         self._in_place = None
         self.other_slot.version = version
         self.other_slot.scalars = dict(scalars)
         self._complete, self.other_slot = self.other_slot, self._complete
 
     def drop_after(self, version: int) -> None:
-        """Drop a newer version, and an update that leads to one."""
+        """Roll the snapshot back to step `version`: drop a newer state, and a gradient that leads to one."""
         if self._update is not None and self._update[0] > version:
             self._update = None
         if self._complete.version == version + 1:
@@ -101,14 +117,14 @@ class ShardSnapshot:
             self.other_slot.version = None
 
     def free_before(self, version: int) -> None:
-        """Free the memory of the previous version and of the update, if this is the newest one."""
+        """Free the previous step's state and the last gradient, if `version` is this snapshot's newest step."""
         if self._complete.version == version and not self.has_unapplied_update:
             self.other_slot = ShardSlot(self.other_slot.kinds, self.num_elements)
             self._update_rows = torch.empty(0, 0)
             self._update = None
 
     def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
-        """Return the memory to receive an update into, in place of the last one.
+        """Return the buffer that receives the owner's next gradient, in place of the last one.
 
         It is on the kind of device on which the owner steps. `rows`: 1 for a gradient, 2 if weights to start from
         follow it.
@@ -137,9 +153,10 @@ class ShardSnapshot:
         return self._update is not None and self._update[0] not in self.versions
 
     def apply_update_in_place(self) -> None:
-        """Apply the update of a committed step in place, on the host.
+        """Repeat the owner's optimizer step on this snapshot, in place on the host, with the received gradient.
 
-        No failure goes back behind that step: every holder had its update before any member committed it.
+        The step must be committed. No failure then goes back before it: every holder had its gradient before any member
+        committed it.
         """
         assert self._update is not None
         assert self._rule is not None
@@ -152,7 +169,10 @@ class ShardSnapshot:
         self._in_place.step(self._update_rows[0], scale, *self._update_rows[1:]).scalars = dict(scalars)
 
     def apply_update(self) -> None:
-        """Apply the last update, and keep the version before it; only if `has_unapplied_update`."""
+        """Repeat the owner's optimizer step with the received gradient, and keep the state before it as well.
+
+        Call this only if `has_unapplied_update`.
+        """
         assert self._update is not None
         version, scalars, scale = self._update
         if self._update_rows.is_cpu:
@@ -213,7 +233,7 @@ class SnapshotTransfer:
         payload: data to send once the host has it; None when sending has started.
         arrived: the event after which the host has the payload; None if it has it already.
         exchange: the exchange between devices that carries the update in place of the built-in transport.
-        skipped: copies that have this version already.
+        skipped: snapshots that have this version already.
     """
 
     version: int
@@ -232,12 +252,12 @@ class SnapshotTransfer:
 
 
 class Snapshots:
-    """The copies that this worker keeps in one layout, by index of the shard; a new layout gets a new pool.
+    """The snapshots that this worker keeps in one layout, by index of the shard; each layout has its own object.
 
-    Member i of `group` owns shard i; `make_snapshot` makes an empty copy of a shard.
+    Member i of `group` owns shard i; `make_snapshot` makes an empty snapshot of a shard.
 
     Attributes:
-        bytes_sent: the bytes sent to holders of copies so far.
+        bytes_sent: the bytes sent to holders of snapshots so far.
     """
 
     def __init__(
@@ -248,6 +268,7 @@ class Snapshots:
         holders: Sequence[Sequence[int]],
         make_snapshot: Callable[[int], ShardSnapshot],
     ) -> None:
+        """Make an empty snapshot of each shard whose `holders` include this worker."""
         if len(holders) != group.size:
             raise ValueError(f"{len(holders)} shards for {group.size} members")
         self._group = group
@@ -260,7 +281,7 @@ class Snapshots:
         self.bytes_sent = 0
 
     def resume_at(self, version: int, holders: Sequence[Sequence[int]]) -> None:
-        """Continue from a version with other `holders`, among which this worker keeps the same copies."""
+        """Continue from a version with other `holders`, among which this worker keeps the same snapshots."""
         self.holders = tuple(map(tuple, holders))
         for copy in self.copies.values():
             copy.drop_after(version)
@@ -268,7 +289,9 @@ class Snapshots:
     def start_state(
         self, shard: ShardSlot, arrived: torch.Event | None = None, *, skipped: Placements = frozenset()
     ) -> None:
-        """Start to send a complete version, which must not change until `finish`; every member sends the same one.
+        """Start to send this worker's shard to the holders of its snapshots, and to receive those that it holds.
+
+        The shard must not change until `finish`, and all workers send the same step.
 
         The data is on the host after the event `arrived`, or already. All members pass the same `skipped` copies.
         """
@@ -290,7 +313,7 @@ class Snapshots:
     def start_update_on_device(
         self, version: int, scalars: Scalars, update: torch.Tensor, scale: float, exchange: DeviceExchange
     ) -> None:
-        """Start to send an update between devices, in the present stream; it stays on the holders' devices.
+        """Start to send this shard's gradient to its snapshots' holders from device to device, in the present stream.
 
         Otherwise this is like `start_update`.
         """
@@ -302,7 +325,7 @@ class Snapshots:
         exchange.shift(sends, receives)
 
     def progress(self) -> None:
-        """Start to send once the host has the data; doesn't wait."""
+        """Start to send the shard or its gradient to the holders of its snapshots, once it is on the host."""
         transfer = self._transfer
         if transfer is None or transfer.payload is None or not (transfer.arrived is None or transfer.arrived.query()):
             return
@@ -330,7 +353,7 @@ class Snapshots:
         return [member for member in self.holders[own_shard] if (own_shard, member) not in transfer.skipped]
 
     def _start_transfer(self, transfer: SnapshotTransfer) -> None:
-        """Post the receives for the copies that this worker keeps, and send its own payload if the host has it."""
+        """Post the receives for the snapshots that this worker keeps, and send its own payload if the host has it."""
         assert transfer.payload is not None
         self._begin(transfer, transfer.payload.nbytes)
         for shard, copy in self.copies.items():
@@ -341,7 +364,7 @@ class Snapshots:
         self.progress()
 
     def finish(self) -> None:
-        """Wait until all messages of the last start are complete. After PeerLost, those that are complete count."""
+        """Wait until all snapshots are sent and received. After PeerLost, those that have arrived are kept."""
         transfer = self._transfer
         if transfer is None:
             return
@@ -362,7 +385,7 @@ class Snapshots:
         self._group.wait([*self._transfer.sends, *filter(None, self._transfer.receives.values())])
 
     def stop_transfer(self) -> None:
-        """Stop sending without waiting, after a member has failed; complete messages count."""
+        """End the transfer of snapshots without waiting, and keep the states or gradients that have fully arrived."""
         transfer = self._transfer
         self._transfer = None
         if transfer is None:
@@ -375,7 +398,7 @@ class Snapshots:
                     self.copies[shard].accept_update(transfer.version, transfer.scalars, transfer.scale)
 
     def offers(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
-        """Return what this worker can contribute to a recovery: its own shard at these versions, and its copies."""
+        """List what a recovery can get from this worker: its own shard at the steps `shard_versions`, and snapshots."""
         versions_by_shard = {self._own_shard: shard_versions} | {
             shard: copy.versions for shard, copy in self.copies.items()
         }

@@ -1,4 +1,5 @@
 """Data sets, and which samples each micro-batch has.
 
-The samples are a pure function of seed, step and micro-batch, so no loader has a state.
+The samples are a pure function of seed, step and micro-batch, so no loader has a state. Begin with `microbatch`, which
+has that function, and `dataset`, which has the interface and opens a config's data.
 """

@@ -1,4 +1,5 @@
-"""Sets the clocks of devices, lowering those of workers that wait for others.
+"""Sets the clocks of devices for DVFS. Begin with `engines.pipeline.planner.dvfs`, which chooses them.
 
-`build` opens the configured back end; the clocks are restored when a process dies.
+`governor` applies that choice on each worker, through one of the `backends`. `restorer` resets the clocks when a
+process dies, and `throttle` slows a worker down to a simulated clock.
 """

@@ -139,7 +139,7 @@ class Cpufreq(_HardwareBackend):
         return (self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ) // KHZ
 
     def _make_restore_actions(self) -> list[RestoreAction]:
-        """Return orders for the restorer process that write each core's present frequency limit back."""
+        """Return the actions by which the restorer process writes each core's present frequency limit back."""
         limits = [self._file(device, "scaling_max_freq") for device in self._ranges]
         return [{"path": str(limit), "text": limit.read_text().strip()} for limit in limits]
 
@@ -230,7 +230,7 @@ class Nvml(_HardwareBackend):
         self._locked_mhz[device] = mhz
 
     def _make_restore_actions(self) -> list[RestoreAction]:
-        """Return the order by which the restorer process unlocks these GPUs' clocks after a crash."""
+        """Return the action by which the restorer process unlocks these GPUs' clocks after a crash."""
         return [{"nvml": list(self._handles)}]
 
     def _restore(self) -> None:

@@ -135,7 +135,7 @@ class Governor:
     def choose_for_plan(
         self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None
     ) -> None:
-        """Choose all members' clocks for a plan, and set that of this worker, index `member`, in the background.
+        """Choose all workers' clock frequencies for a plan, and set that of worker `member` in the background.
 
         `costs` are the layers' relative times, and `slowdowns` tell how much slower each member is than its peers.
         """
@@ -221,6 +221,7 @@ class Governor:
         return mark_throttled_part
 
     def close(self) -> None:
+        """Restore the device's original clock and the process's CPU affinity."""
         self._thread.shutdown(cancel_futures=True)
         if self._backend is not None:
             self._backend.reset()
@@ -231,7 +232,7 @@ class Governor:
         self._cores = ()
 
     def _start(self, choose: Callable[[], Clocks]) -> None:
-        """Choose and request clocks, in the only thread that uses the backend from now on."""
+        """Call `choose` for all workers' clocks, and set this device's, in the one thread that uses the backend."""
         backend = self._backend
         device = self._device
         member = self._member_index

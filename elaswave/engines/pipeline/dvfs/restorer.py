@@ -26,7 +26,7 @@ RestoreAction = dict[
 
 
 class Restorer:
-    """Carries out orders if this process dies before `close`; start it before changing any clock."""
+    """Restores the clocks if this process dies before `close`; start it before changing any clock."""
 
     def __init__(self, actions: Sequence[RestoreAction]) -> None:
         """Start the process that watches this one, and wait until it is ready; raise OSError if it doesn't start."""
@@ -48,13 +48,13 @@ class Restorer:
             raise OSError("the clocks' restorer process did not start")
 
     def close(self) -> None:
-        """End the restorer process without carrying out its orders."""
+        """End the restorer process, and leave the clocks as they are."""
         self._process.kill()
         self._process.communicate()
 
 
 def restore_clocks(actions: Sequence[RestoreAction]) -> None:
-    """Restore clocks as the orders say, by writing a file or unlocking GPUs; an order that fails is skipped."""
+    """Restore clocks by writing files of cpufreq, or by unlocking GPUs; an action that fails is skipped."""
     for action in actions:
         with suppress(OSError, ValueError, KeyError):
             if "path" in action:
@@ -74,7 +74,7 @@ def _reset_gpus(indices: Sequence[int]) -> None:
 
 
 def main() -> None:
-    """Wait until the parent process has ended, and then carry out the orders."""
+    """Wait until the parent process has ended, and then restore the clocks that it has changed."""
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
     os.write(1, b"r")  # tells the parent that this process is ready

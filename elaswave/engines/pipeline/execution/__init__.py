@@ -1,4 +1,5 @@
 """The layers on one worker: forward, backward, and the sums of their gradients.
 
-`stage` computes, `executor` runs a worker's list of operations; `device_messages` sends its results by NCCL.
+Begin with `executor`, which runs a worker's list of passes and exchanges activations. `stage` computes each pass, with
+the `weights`, into the `gradients`. `layers` builds a model's layers, and `parameter_table` lists their parameters.
 """

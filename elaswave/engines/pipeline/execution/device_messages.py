@@ -1,11 +1,11 @@
 """Sends activations and their gradients from device to device by NCCL; only headers use the built-in transport.
 
-All share one communicator, on which a member's transfers run one after another. It posts them in the order of
+All share one NCCL communicator, on which a member's transfers run one after another. It posts them in the order of
 `planner.timetable.transfer_order`, each as soon as it can, on a stream beside the one that computes.
 
 An aborted transfer looks complete, even to a receiver that knows of no failure yet. So a digest travels with each, and
-the host compares it before anything is computed from the tensors. As over the links, all that a stage has computed
-when a member is lost is right, and can be kept.
+the host compares it before anything is computed from the tensors. As over the built-in transport, all that a stage has
+computed when a member is lost is right, and can be kept.
 
 A wrong digest counts as an error of NCCL. Until NCCL has formed, for the rest of an interrupted step, and with other
 `elasticity.collectives`, the tensors go through pinned host memory and the built-in transport, with the same bits. The
@@ -116,11 +116,11 @@ class DeviceMessages:
         return message.tensors, message.takes_gradient
 
     def finish(self) -> None:
-        """Wait for all transfers, so that none runs beside an operation of another communicator."""
+        """Wait for all transfers, so that none runs beside an operation of another NCCL communicator."""
         self._wait_until(lambda: not (self._unposted or self._posted))
 
     def progress(self) -> None:
-        """Post what is next, and check what has arrived; doesn't wait."""
+        """Post the next sends and receives in their fixed order, and verify those that have arrived; doesn't wait."""
         while self._unposted and self._can_post(self._unposted[0]):
             message = self._unposted.popleft()
             with self._stream:
@@ -213,7 +213,7 @@ class DeviceMessages:
             self._interrupt(error)
 
     def _watch_oldest(self) -> None:
-        """Have the communicator wake up when the oldest posted transfer is finished."""
+        """Have the communicator's waits wake up when the oldest posted transfer has finished on the device."""
         if self._posted and not (oldest := self._posted[0]).is_watched:
             assert oldest.finished is not None
             oldest.is_watched = True

@@ -12,7 +12,7 @@ from elaswave.state.max_norm import NormLimit, changed_rows, limit_of
 NoteRows = Callable[[nn.Parameter, torch.Tensor], None]
 """A callback that gets a parameter, and the rows that a micro-batch has renormalised, (rows,) bool."""
 
-OPEN_CALLS = "_elaswave_limited"  # attribute of a listed module while it is being called
+OPEN_CALLS = "_elaswave_limited"  # attribute of a script's module while it is being called
 
 
 def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: ParameterTable) -> dict[int, NormLimit]:

@@ -38,7 +38,7 @@ from elaswave.run.events import StepPart
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """A worker's pass through one of its segments, with the messages that belong to it."""
+    """A worker's forward or backward pass through one segment of layers, with the workers before and after it."""
 
     kind: OpKind
     micro_batch: int
@@ -264,7 +264,7 @@ class Executor:
             self._compute_postponed()
 
     def _compute_postponed(self) -> None:
-        """Compute the weight gradients of the oldest postponed operation, and record its loss if it ends the model."""
+        """Compute the oldest deferred weight gradients (zero bubble); for the last layer, also record the loss."""
         op = self._postponed.popleft()
         began = self._stage.timer.now()
         with (
@@ -321,7 +321,7 @@ class Executor:
     # -- messages ----------------------------------------------------------------------------------------------
 
     def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
-        """Wait for a segment's inputs from the previous stage; return them, and which of them take a gradient."""
+        """Wait for the activations from the previous stage; return them, and which of them require a gradient."""
         tag = op.tag(op.segment - 1, back=False)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)
@@ -345,7 +345,7 @@ class Executor:
         return views
 
     def _post_gradient_receive(self, op: Operation, peer: int) -> tuple[PendingMessage, Received]:
-        """Begin to receive the gradients of a segment's outputs."""
+        """Begin to receive the gradients of this worker's output activations from the next stage."""
         payload, views = allocate_payload(
             self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
         )

@@ -69,7 +69,8 @@ class StageGradients:
     def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
         """Return whether the memory of a bucket's gradient sums is still needed with the new `buckets`.
 
-        If this worker loses the bucket, the sums that it has computed in it go to `set_aside`, for their new owners.
+        If this worker loses the bucket, the sums of each unit (layer or tied weight) that it has computed go to
+        `set_aside`, for their new owners.
         """
         if key in buckets.keys:
             return True
@@ -97,7 +98,7 @@ class StageGradients:
         self.forget_records()
 
     def forget_records(self) -> None:
-        """Discard the records after a commit; `begin` clears the sums."""
+        """Forget the step's losses, and which micro-batches were summed, after a commit; `begin` clears the sums."""
         self.losses = {}
         self.counts = {}
         self.summed_layers = {}

@@ -21,7 +21,7 @@ PassKey = tuple[int, int, int]  # kind of pass, first layer, last layer + 1
 
 
 class LayerTimer:
-    """Sums the time of passes per segment, over committed steps, until they are reported."""
+    """Sums the times of forward and backward passes over committed steps, until they are reported to the planner."""
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
         self.now = clock.monotonic
@@ -39,7 +39,7 @@ class LayerTimer:
     # -- while computing ---------------------------------------------------------------------------------------
 
     def begin(self, *, is_whole_step: bool) -> None:
-        """Start an attempt: discard measurements of an interrupted one, and measure only a whole step."""
+        """Start to time a step, and discard the times of an interrupted one; the rest of a step is not timed."""
         self._new_passes.clear()
         self._new_messages.clear()
         self._timestamps.clear()

@@ -36,13 +36,13 @@ class Layers:
 
     Args:
         model: an object with `layers()`, which lists modules or LayerSpecs, and `loss_sum(output, targets)`; or the
-            list itself, or an `nn.Sequential`, together with `loss`. A parameter or module that occurs in several
-            listed modules is one weight with several uses.
+            list itself, or an `nn.Sequential`, together with `loss`. A parameter or module that occurs in several of
+            its modules is one weight with several uses.
         loss: used instead of the model's `loss_sum`; a loss of torch, or a function that returns the sum.
     """
 
     def __init__(self, model: object, *, seed: int, loss: LossSum | None = None) -> None:
-        """Check the model's layers, and list their parameters in `table`, if possible without allocating weights."""
+        """Check the model's layers, and list their parameters, if possible without allocating weights."""
         self._model = model
         self.seed = seed
         self._entries = _entries_of(model)
@@ -97,7 +97,7 @@ class Layers:
         ]
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
-        """Set the initial values of parameters, and of buffers of listed modules, from a state dict."""
+        """Set the initial values of parameters, and of the buffers of the script's modules, from a state dict."""
         buffers = self.script_modules.persistent_buffers()
         parameters = self.parameter_table.parameters
         shapes = self.parameter_table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
@@ -139,7 +139,8 @@ class Layers:
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
         """Build layer `number` to compute with; its weights must be filled afterwards.
 
-        In float32, a listed layer has the script's own parameters, but for shared ones that an earlier layer defines.
+        In float32, a script's module has the script's own parameters, but for shared ones that an earlier layer
+        defines.
         """
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
@@ -163,9 +164,10 @@ class Layers:
         return self._checked(number, copied).to(dtype)
 
     def initial_values(self, unit: int) -> torch.Tensor:
-        """Return the initial values of a unit as a flat float32 tensor.
+        """Return the initial weights of a unit, which is one layer or one tied weight, as a flat float32 tensor.
 
-        This builds the layer that defines the unit, unless the script has listed that layer or loaded its weights.
+        This builds the layer that defines them, unless the script has passed that layer as a module, or loaded its
+        weights.
         """
         parameters = self.parameter_table.of_unit(unit)
         if not parameters:
@@ -188,7 +190,7 @@ class Layers:
         self._measured_costs = tuple(costs)
 
     def profile(self) -> Profile:
-        """Return the costs of the layers and the sizes of their units, for the planner.
+        """Return the layers' compute costs and the sizes of their weights, for the planner.
 
         Unless it is measured or given, a layer's cost is the number of elements in matrices that it multiplies with,
         plus a small share.

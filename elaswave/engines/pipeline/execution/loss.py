@@ -145,6 +145,7 @@ def _count_targets(name: str, settings: Mapping[str, Any], output: torch.Tensor,
 
 
 def _count_except(ignored: int, targets: torch.Tensor) -> int:
+    """Count the targets that don't equal the index `ignored`."""
     size = targets.numel()
     if not size or (ignored < 0 and int(targets.min()) > ignored):
         return size  # the usual case, in one cheap pass

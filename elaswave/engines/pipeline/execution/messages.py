@@ -1,6 +1,7 @@
 """The messages between stages: their tags, the header that describes some tensors, and the payload that holds them.
 
-The receiver of an activation needs a header to know its shape; over the links, the gradient that goes back needs none.
+The receiver of an activation needs a header to know its shape; over the built-in transport, the gradient that goes back
+needs none.
 """
 
 from collections.abc import Sequence

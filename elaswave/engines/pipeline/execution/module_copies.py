@@ -1,4 +1,4 @@
-"""Copies of listed modules for computation: they have their own modes, buffers and attributes, but share all hooks."""
+"""Copies of the script's modules for computation: they have their own modes, buffers and attributes, but its hooks."""
 
 import copy
 import hashlib
@@ -30,7 +30,7 @@ HOOKS = (
 
 
 ABSENT = "_elaswave_absent"
-"""Name of the attribute that marks a listed module of which this worker lacks some weights; a copy for computation
+"""Name of the attribute that marks a script's module of which this worker lacks some weights; a copy for computation
 doesn't have it."""
 
 
@@ -177,6 +177,7 @@ class ScriptModules:
     """
 
     def __init__(self, layers: Mapping[int, ScriptLayer], names: Sequence[str]) -> None:
+        """Keep the layers that the script has passed as modules, by their number in the model."""
         self.modules = {number: layer.module for number, layer in layers.items()}
         self.originals = {number: layer.originals for number, layer in layers.items()}
         self._names = names
@@ -213,6 +214,7 @@ class ScriptModules:
         }
 
     def persistent_buffers(self) -> dict[str, torch.Tensor]:
+        """Return the buffers that belong in a state dict, by their names in checkpoints."""
         kept = {
             f"{self._names[number]}.{path + '.' if path else ''}{name}"
             for number, module in self.modules.items()
@@ -303,7 +305,7 @@ class ChangeWatch:
         self._parameter_versions: list[int] = []
 
     def begin(self) -> None:
-        """Count a forward pass; if it is to be checked fully, remember large buffers and parameters for `end`."""
+        """Count a forward pass; in some passes, save buffers and parameter versions, which `end` compares."""
         self._num_passes += 1
         if self._checks_fully():
             self._large_before = [bytes_of(buffer).clone() for buffer, _ in self._large]

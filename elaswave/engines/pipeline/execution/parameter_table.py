@@ -39,7 +39,7 @@ class Parameter:
 
 @dataclass(frozen=True, kw_only=True)
 class ParameterTable:
-    """All parameters of a model; `layers_by_unit` are the layers that use each unit, ascending: (l,) for unit l < L."""
+    """All parameters of a model; `layers_by_unit` has the layers that use each unit, ascending: (l,) for unit l < L."""
 
     num_layers: int
     parameters: tuple[Parameter, ...]
@@ -56,6 +56,7 @@ class ParameterTable:
         return self.parameters[-1].stop if self.parameters else 0
 
     def unit_sizes(self) -> tuple[int, ...]:
+        """Return the number of elements of each unit: first of each layer's own weights, then of each tied weight."""
         sizes = [0] * len(self.layers_by_unit)
         for parameter in self.parameters:
             sizes[parameter.unit] += parameter.stop - parameter.start
@@ -76,7 +77,7 @@ class ParameterTable:
 
 
 def make_parameter_table(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> ParameterTable:
-    """Build the table from the parameters of each layer; a weight with several uses gets a unit of its own."""
+    """Lay all layers' parameters out in one flat order; weights that several layers share come last."""
     ties = grouped(
         (use.tie, (number, use)) for number, layer in enumerate(layers) for use in layer if use.tie is not None
     )
@@ -139,6 +140,7 @@ class Buckets:
     """The buckets that a worker holds, and the place of each unit and parameter in their flat buffers."""
 
     def __init__(self, table: ParameterTable, keys: Sequence[BucketKey]) -> None:
+        """Compute the offsets in each bucket's flat buffer; a key lists its units (layers or tied weights) in order."""
         self.parameter_table = table
         self.keys = tuple(keys)
         self.units = tuple(sorted(unit for key in keys for unit in key))

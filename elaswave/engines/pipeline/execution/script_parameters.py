@@ -26,9 +26,10 @@ TOO_LATE = "the job was done before this worker could take part; the other worke
 
 
 class ScriptParameters:
-    """Keeps the parameters of the listed modules in step with the weights that this worker has."""
+    """Keeps the parameters of the script's own modules equal to the weights that this worker trains."""
 
     def __init__(self, script_modules: ScriptModules, table: ParameterTable) -> None:
+        """Index the parameters of the modules that the script has passed as layers, and note their `requires_grad`."""
         self._script_modules = script_modules
         self._parameters = {
             id(parameter): (parameter, index)
@@ -151,7 +152,7 @@ def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, 
 
 
 class EvaluationModel:
-    """A copy of all layers for evaluation, with its own buffers. Parameters of listed modules are the script's."""
+    """A copy of all layers for evaluation, with its own buffers. It shares the parameters of the script's modules."""
 
     def __init__(self, layers: Layers, is_of_script: Callable[[nn.Parameter], bool]) -> None:
         """Build all layers in evaluation mode; `is_of_script` tells the script's own parameters, which `bind` skips."""

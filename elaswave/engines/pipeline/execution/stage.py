@@ -47,7 +47,7 @@ IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its 
 
 @dataclass(slots=True, kw_only=True)
 class Pass:
-    """A micro-batch that was computed forward through a segment, but not completely backward."""
+    """A micro-batch whose forward pass through some layers is done, and whose backward pass is not complete."""
 
     samples: Sequence[int]
     inputs: Tensors  # received activations, detached; those that take a gradient require one
@@ -205,7 +205,10 @@ class Stage:
     def put_device_weights(
         self, key: BucketKey, on_device: torch.Tensor, version: int, arrived: torch.Event | None
     ) -> None:
-        """Compute with new weights of a bucket on the device; after the event `arrived`, they are on the host, too."""
+        """Load a bucket's all-gathered weights of step `version` into the parameters on the device.
+
+        The host has them, too, after the event `arrived`.
+        """
         assert self._device_weights is not None
         for unit in key:
             span = self.weights.buckets.of_unit(unit)
@@ -215,13 +218,13 @@ class Stage:
         self.weights.mark_filled(key, version)
 
     def bind_again(self) -> None:
-        """Bind as `bind` does, even if the weights haven't moved, after the script's modules got other memory."""
+        """Point the parameters to the weights' memory again, after the script has given its modules other memory."""
         self.weights.has_new_memory = True
         self._layers_shown_to_script = None
         self.bind()
 
     def hand_back(self, values: Callable[[int], torch.Tensor]) -> None:
-        """Copy these values, by index in the table, into the script's modules; `bind` connects them again."""
+        """Give the script's modules copies of the trained weights; `values` returns each one by parameter index."""
         self.script_parameters.fill(values)
         self.script_parameters.release()
         self.weights.has_new_memory = True
@@ -275,7 +278,7 @@ class Stage:
         takes_gradient: Sequence[bool],
         missing: tuple[Range, ...],
     ) -> Tensors:
-        """Compute layers [start, stop) for a micro-batch, and return the activations for the next segment.
+        """Compute layers [start, stop) for a micro-batch, and return the activations for the next stage.
 
         After the last layer, the result is the micro-batch's part of the mean loss per token.
 
@@ -359,7 +362,7 @@ class Stage:
     def tied_gradient_shapes(self, micro_batch: int, start: int) -> Shapes:
         """Return the shapes of the tied weights' partial gradients that the next stage will send back, if any.
 
-        They travel only in steps that sum squared gradients; see `ties`.
+        They travel only in steps that sum squared gradients; see `tied_weights`.
         """
         open_pass = self._passes.get((micro_batch, start))
         if open_pass is None or open_pass.ties is None or not open_pass.ties.received_sizes:
@@ -376,7 +379,7 @@ class Stage:
         *,
         at_once: bool = False,
     ) -> Tensors:
-        """Run the first half of the backward pass, and return the gradients of the inputs for the previous segment.
+        """Run the first half of the backward pass, and return the gradients of the inputs for the previous stage.
 
         With `at_once`, no product is postponed; `backward_weight` must follow all the same.
         """
@@ -435,7 +438,7 @@ class Stage:
         return SummingSink(self.gradients, self._sum_targets(start, stop, missing), micro_batch)
 
     def _find_sum_targets(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
-        """Return where in the sums each parameter's gradient goes, for the `missing` layers within [start, stop)."""
+        """Return where each parameter's gradient is accumulated, for the layers in [start, stop) that still need it."""
         table = self.layers.parameter_table
         buckets = self.weights.buckets
         return {

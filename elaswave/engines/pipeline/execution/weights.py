@@ -5,7 +5,7 @@ weights, which exist in two versions.
 
 The rounding of some CPU kernels depends on the address of their operands, as that of a product with a single row. So
 each unit has the alignment that it has in the flat order of the whole model. Where its place in a bucket has another,
-as behind a layer with an odd number of elements, it is copied.
+as after a layer with an odd number of elements, it is copied.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -37,9 +37,10 @@ class Weights:
         *,
         aligns: bool = True,
     ) -> None:
-        """Make the weights of some buckets, without memory yet.
+        """Make the flat weight buffers of some buckets, without memory yet.
 
-        Without `aligns`, units stay where they arrive: a device computes with copies of its own.
+        Weights are tracked in units: those of one layer, or one tied weight. Without `aligns`, a unit stays where it
+        arrives, as a device computes with copies of its own.
         """
         self.buckets = buckets
         self.dtype = dtype
@@ -55,9 +56,9 @@ class Weights:
 
     @classmethod
     def carried_over(cls, before: "Weights", buckets: Buckets, version: int) -> "Weights":
-        """Return the weights for a new layout, in the memory of the old one.
+        """Return the weights for a new plan, in the memory of the old ones.
 
-        Units that are not here at `version` are empty.
+        Only the units (layers or tied weights) that this worker has as of step `version` are filled.
         """
         before.await_arrival()
         new = cls(buckets, before.dtype, before._allocate, aligns=before._aligns)
@@ -97,7 +98,7 @@ class Weights:
         return flat[start : start + parameter.stop - parameter.start].view(parameter.shape)
 
     def put(self, unit: int, values: torch.Tensor, version: int) -> None:
-        """Set the weights of a unit, of any float dtype; used without a copy if dtype and alignment are right."""
+        """Set the weights of one layer or tied weight (`unit`) as of step `version`; copy them only if necessary."""
         values = values.to(self.dtype)
         self._units[unit] = values if self._is_aligned(unit, values) else self._aligned_memory(unit).copy_(values)
         self._misaligned.pop(unit, None)
@@ -108,6 +109,8 @@ class Weights:
         """Invalidate all weights, and prepare each bucket's memory to be filled with those of the next step.
 
         Buckets in `provided` use the given tensor as their memory.
+        Each unit (a layer's weights, or a tied weight) becomes a view of its bucket, unless it would be misaligned
+        there.
         """
         self.await_arrival()
         self.versions = {}
@@ -141,7 +144,7 @@ class Weights:
         return not (self._aligns and values.numel()) or values.data_ptr() % ALIGNMENT == self._offset_bytes(unit)
 
     def _aligned_memory(self, unit: int) -> torch.Tensor:
-        """Allocate memory for a unit at the alignment it has in the whole model, on which rounding may depend."""
+        """Allocate memory for a layer's weights, aligned as in the whole model, as rounding may depend on that."""
         start, stop = self.buckets.parameter_table.unit_bounds[unit]
         skipped = self._offset_bytes(unit) // self.dtype.itemsize
         return self._allocate(skipped + stop - start, self.dtype)[skipped:]
@@ -154,7 +157,7 @@ class Weights:
         return self._allocate(num_elements, self.dtype, spare=num_elements // SPARE_DIVISOR)
 
     def mark_filled(self, units: Iterable[int], version: int) -> None:
-        """Record that these units have a version in their buckets, and copy misaligned ones to their aligned memory."""
+        """Record that these layers or tied weights (`units`) are at step `version`; realign those that need it."""
         for unit in units:
             if unit in self._misaligned:
                 self._units[unit].copy_(self._misaligned[unit])
@@ -165,7 +168,7 @@ class Weights:
         return self.differing_units(self.start_digests(version, digests), expected, digests)
 
     def start_digests(self, version: int, digests: Digests) -> list[int]:
-        """Start to compute a digest of each unit that has this version; returns these units."""
+        """Start to checksum each layer and tied weight (unit) that is at step `version`, and return these units."""
         bounds = self.buckets.parameter_table.unit_bounds
         units = [unit for unit, unit_version in self.versions.items() if unit_version == version]
         for unit in units:
@@ -179,7 +182,7 @@ class Weights:
 
     @staticmethod
     def differing_units(units: Iterable[int], expected: Sequence[int], digests: Digests) -> list[int]:
-        """Return the units whose digest, begun by `start_digests`, is not the `expected` one."""
+        """Return the layers or tied weights (units) whose checksum from `start_digests` is not the `expected` one."""
         results = digests.results()
         return [unit for unit in units if results.get(unit, 0) != expected[unit]]
 
@@ -188,7 +191,7 @@ class Weights:
             self.versions.pop(unit, None)
 
     def missing_units(self, version: int) -> list[int]:
-        """Return the units of this worker's buckets that lack the weights of step `version`; empty ones don't count."""
+        """Return the layers and tied weights (units) that this worker needs, but lacks as of step `version`."""
         bounds = self.buckets.parameter_table.unit_bounds
         return [u for u in self.buckets.units if bounds[u][0] < bounds[u][1] and self.versions.get(u) != version]
 
@@ -221,7 +224,7 @@ class DeviceWeights:
         self._bounds: Sequence[tuple[int, int]] = ()
 
     def hold(self, layers: Mapping[int, Sequence[tuple[nn.Parameter, int]]], weights: Weights) -> None:
-        """Take the device parameters of the layers of a new plan; the next `refresh` fills them all."""
+        """Index the device parameters of this worker's new layers by their offsets; the next `refresh` fills them."""
         table = weights.buckets.parameter_table
         self._versions = {}
         self._bounds = table.unit_bounds
@@ -229,7 +232,10 @@ class DeviceWeights:
         self._parameters_by_unit = grouped([(span.unit, (span.start, parameter)) for span, parameter in spans])
 
     def parts(self, unit: int, version: int) -> Parts | None:
-        """Return the range and values of each parameter of a unit on the device; None if it has another version."""
+        """Return the flat range and the values of each parameter of a layer or tied weight (`unit`) on the device.
+
+        Returns None unless the device has them as of step `version`.
+        """
         if self._versions.get(unit) != version:
             return None
         parameters = dict(self._parameters_by_unit.get(unit, ()))  # a shared weight is counted once
@@ -242,7 +248,7 @@ class DeviceWeights:
         self._versions = {}
 
     def refresh(self, weights: Weights) -> None:
-        """Copy to the device the units whose version on the host differs from that on the device."""
+        """Copy to the device the weights of each layer or tied weight (unit) that the host has from another step."""
         if self._versions == weights.versions:
             return
         for unit, version in weights.versions.items():
@@ -254,7 +260,7 @@ class DeviceWeights:
 
     @torch.no_grad()
     def put(self, unit: int, on_device: torch.Tensor, version: int) -> None:
-        """Copy a unit's flat weights, which are on the device already, into its parameters, and note their version."""
+        """Copy the flat weights of a layer or tied weight (`unit`) into its parameters, and note their step."""
         if unit in self._parameters_by_unit:
             parameters = [
                 (start - self._bounds[unit][0], parameter) for start, parameter in self._parameters_by_unit[unit]

@@ -1,7 +1,19 @@
-"""Axis 3, frequency: raise the clocks of members that limit the step, and lower those of members that wait.
+"""DVFS (dynamic voltage and frequency scaling): raise the clocks of workers that limit the step, and lower the rest.
 
-As in ElasWave (https://arxiv.org/abs/2510.00606) clocks are set once per plan; lowering what is not critical is after
-Perseus (https://arxiv.org/abs/2312.06902), which does it per instruction.
+Layers and micro-batches are too coarse to balance the workers exactly after a failure. Clocks even out the rest. For
+three workers with a nominal clock of 1000 MHz that may rise by a fifth, `choose` gives:
+
+    seconds of work at 1000 MHz     1.2     1.0     0.8
+    chosen clock in MHz             1200    980     770
+
+A step then takes 1.02 s in place of 1.2 s, with 1 % less energy. These figures follow from the model in `ClockProfile`.
+A worker's *load* is its seconds of work in a step at the nominal clock. Its *slowdown* is the factor by which another
+clock changes that time.
+
+As in ElasWave (https://arxiv.org/abs/2510.00606), clocks are set once for each plan. Lowering those off the critical
+path is after Perseus (https://arxiv.org/abs/2312.06902), which does it for each instruction.
+
+Read next: `clocks_of` below applies this to a plan, and `engines.pipeline.dvfs.governor` sets the clocks.
 """
 
 from bisect import bisect_left, bisect_right
@@ -153,7 +165,7 @@ def choose(
 
 
 def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
-    """Choose again after some members applied another clock than requested; each round fixes at least one member."""
+    """Choose clocks again after some devices applied other ones than requested; these keep theirs from now on."""
     if len(applied) != len(plan.mhz) or min(applied) <= 0:
         raise ValueError(f"applied = {tuple(applied)}: give a positive clock for each of {len(plan.mhz)} members")
     devices = tuple(
@@ -312,7 +324,7 @@ def clocks_of(
     timetable: Timetable | None = None,
     slowdowns: Sequence[float] | None = None,
 ) -> Clocks:
-    """Choose a clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
+    """Choose a clock frequency for every worker of a plan; `slowdowns` are relative to peers at equal clocks."""
     timetable = timetable or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
     peer_slowdowns = slowdowns or [1.0] * len(timetable.busy)
     step_end = step_time_function(timetable, plan.tasks, costs, plan.message)

@@ -75,7 +75,7 @@ def weight_bytes(config: Config) -> int:
 def memory_of(
     config: Config, footprint: Footprint, plan: Plan, ops: Sequence[Sequence[Op]] = ()
 ) -> dict[str, WorkerMemory]:
-    """Count the bytes of each member, by worker id; activations only if `ops` has each one's passes in a step."""
+    """Estimate each worker's memory by purpose, by worker id; activations only if `ops` has its passes of a step."""
     layout = plan.shard_layout(footprint.profile.unit_elements, config.parallelism.zero_layout)
     held_elements = Counter[int]()
     aliased_elements = Counter[int]()  # the only member of a bucket computes with its master weights
@@ -114,7 +114,7 @@ def _snapshot_bytes(config: Config, footprint: Footprint) -> int:
 def peak_of_join(
     config: Config, footprint: Footprint, before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory]
 ) -> int:
-    """Return the most that the workers in `after` need together, from their join with those in `before` on.
+    """Return the peak memory of the workers in `after` while new ones among them join those in `before`.
 
     Until the state has arrived, they have one version of it in the old layout, and one in the new.
     """

@@ -1,4 +1,32 @@
-"""Axis 1 of ElasWave (https://arxiv.org/abs/2510.00606), dataflow: distribute micro-batches over live workers."""
+"""Micro-batch resharding: the workers that are left share the micro-batches of an unchanged global batch.
+
+A smaller global batch would change the training. So the micro-batches of a failed worker go to others (ElasWave,
+https://arxiv.org/abs/2510.00606, "dataflow"). Here `route` gives four micro-batches to two stages of two workers:
+
+                    all four workers     without worker 3
+    micro-batch     0  1  2  3           0  1  2  3
+    stage 0         0  2  0  2           0  2  0  2
+    stage 1         1  3  1  3           1  1  1  1
+
+A *team* is one pipeline of workers, which computes its micro-batches without the other teams. A stage of a team may
+have several workers, or none. At first each data-parallel replica is a team. After failures, the planner tries three
+groupings. These are the teams of three replicas with three stages that have lost ranks 4 and 8:
+
+                replica_teams        one_team               regrouped_teams
+    stage 0     0    3    6          0 3 6                  0 6    3
+    stage 1     1    -    7          1 7                    1      7
+    stage 2     2    5    -          2 5                    2      5
+
+With `replica_teams`, an incomplete replica cuts its layers anew and gets fewer micro-batches, as in Oobleck
+(https://arxiv.org/abs/2309.08125). With `regrouped_teams`, workers move to another replica to fill its gaps; the
+drawing shows the first of its two results.
+
+`team_shares` says how many micro-batches each team gets, and `assign` chooses the workers within a team.
+`remaining_tasks` does both for the rest of an interrupted step.
+
+Read next: `pipeline_resharding` moves layers away from a stage that is left with fewer workers, and `scheduler`
+compares the groupings.
+"""
 
 import heapq
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -8,22 +36,18 @@ from itertools import pairwise, zip_longest
 from elaswave.base.ranges import Ranges, ranges_of
 from elaswave.engines.pipeline.planner.plan import Plan, Segment, Task, by_team, prefix_sums
 
-# A team is one replica, or several that share their micro-batches stage by stage. A replica that has lost a worker
-# distributes its layers again and gets fewer micro-batches, as in Oobleck (https://arxiv.org/abs/2309.08125), but with
-# cuts that differ per micro-batch.
-
 ByStage = tuple[tuple[int, ...], ...]  # per stage its members, or the layers they hold; ascending
 
 OVERLOAD_MAX = 1.5  # limit for the layers of a member whose replica works alone, relative to its share of a full grid
 
 
 def one_team(ranks: Sequence[int], num_stages: int) -> tuple[ByStage, ...]:
-    """Return the grouping in which all members form one team: a tuple of the members of each stage, by rank."""
+    """Group all workers into one pipeline (team), and return it as the only entry: the members of each stage."""
     return (tuple(tuple(i for i, rank in enumerate(ranks) if rank % num_stages == s) for s in range(num_stages)),)
 
 
 def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[ByStage, ...]:
-    """Return a team for each replica of `num_stages` consecutive ranks.
+    """Group the workers into one pipeline (team) for each data-parallel replica of `num_stages` consecutive ranks.
 
     A team whose members would have too many layers joins another.
     """
@@ -83,7 +107,7 @@ def _as_team(replica: Mapping[int, int], num_stages: int) -> ByStage:
 
 
 def _merge_overloaded(teams: list[ByStage]) -> tuple[ByStage, ...]:
-    """Merge teams whose members would have too many layers, each with the partner that gives the lowest crowding."""
+    """Merge pipelines (teams) whose workers would have too many layers, each with the one that relieves it most."""
     while len(teams) > 1:
         most_overloaded = max(range(len(teams)), key=lambda i: overload(teams[i]))
         if overload(teams[most_overloaded]) <= OVERLOAD_MAX:
@@ -101,7 +125,7 @@ def _merge(team: ByStage, other: ByStage) -> ByStage:
 
 
 def overload(team: ByStage) -> float:
-    """Return how many times more layers a team's busiest member has than it would if no worker were missing.
+    """Return how many times more layers a pipeline's busiest worker has than it would if no worker were missing.
 
     This assumes that stages get layers in proportion to their members.
     """
@@ -113,9 +137,7 @@ def team_size(team: ByStage) -> int:
 
 
 def team_shares(num_micro_batches: int, times_per_micro_batch: Sequence[float]) -> tuple[int, ...]:
-    """Return each team's number of micro-batches, so that the last team finishes as early as possible.
-
-    `times_per_micro_batch` has each team's time per micro-batch.
+    """Return how many micro-batches each pipeline (team) gets, so that the last one finishes as early as possible.
 
     On ties, lower indices come first.
     """
@@ -130,9 +152,9 @@ def team_shares(num_micro_batches: int, times_per_micro_batch: Sequence[float]) 
 
 
 def assign_to_teams(works: Sequence[float], shares: Sequence[int]) -> list[int]:
-    """Return a team for each micro-batch, given its `works`: the team with the least work so far for its share.
+    """Choose a pipeline (team) for each micro-batch: the one with the least work so far, relative to its share.
 
-    On ties, lower indices come first.
+    `works` has the cost of each micro-batch. On ties, lower indices come first.
     """
     loads = [0.0] * len(shares)
     queue = [(0.0, team) for team, share in enumerate(shares) if share]
@@ -147,7 +169,7 @@ def assign_to_teams(works: Sequence[float], shares: Sequence[int]) -> list[int]:
 
 
 def micro_batches_by_team(shares: Sequence[int]) -> list[list[int]]:
-    """Return the ids of each team's micro-batches, assuming that all are equal work."""
+    """Return the ids of the micro-batches of each pipeline (team), given how many each one gets."""
     ids: list[list[int]] = [[] for _ in shares]
     for micro_batch, team in enumerate(assign_to_teams([1.0] * sum(shares), shares)):
         ids[team].append(micro_batch)
@@ -164,7 +186,7 @@ def route(
     costs: Sequence[float],
     speeds: Sequence[float] | None = None,
 ) -> tuple[Task, ...]:
-    """Return a task for each micro-batch, whose layers are divided at the bounds that `cuts` has for it.
+    """Choose the workers for each micro-batch, whose layers are divided into stages at the bounds in `cuts`.
 
     Chunk c of a cut goes to stage c % P, and there to the member with the least work. Among equal members this is
     round-robin, so on a full grid a micro-batch stays within one replica.
@@ -203,7 +225,7 @@ def remaining_tasks(
 
 
 def _paths_by_team(plan: Plan) -> list[list[StagePath]]:
-    """Return, per team, the path through the stages of each of its micro-batches in a plan."""
+    """Return for each pipeline (team) of a plan the (stage, first layer, end layer) paths of its micro-batches."""
     stage_of = plan.stage_of()
     return [
         [

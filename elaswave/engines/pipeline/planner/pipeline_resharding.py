@@ -1,4 +1,23 @@
-"""Pipeline resharding: move the boundaries between stages."""
+"""Pipeline resharding: the boundaries between stages move, so that a stage with fewer workers gets fewer layers.
+
+The slowest stage sets the pace of a pipeline. A stage that has lost one of its two workers would halve the throughput.
+So layers are divided in proportion to each stage's *capacity*: the number of its workers, or the sum of their speeds
+(ElasWave, https://arxiv.org/abs/2510.00606). A *cut* lists the bounds: stage p computes layers [cut[p], cut[p + 1]).
+
+    cut([1] * 6, capacities=[2, 2]) == (0, 3, 6)        0 1 2 | 3 4 5
+    cut([1] * 6, capacities=[2, 1]) == (0, 4, 6)        0 1 2 3 | 4 5
+
+Whole layers can't always be balanced. With *fluid* cuts, two neighbouring stages both hold a layer, and take turns to
+compute it. `fluid_cuts([1] * 7, [1, 1], 4)` gives each stage three and a half layers:
+
+    micro-batches 0 and 2       0 1 2 3 | 4 5 6
+    micro-batches 1 and 3       0 1 2 | 3 4 5 6
+
+`fastest_cut_kind` simulates a step with each `CutKind`, and takes the fastest that fits the `MemoryLimit`.
+
+Read next: `scheduler` combines cuts with `microbatch_resharding` into a plan. `engines.pipeline.restore` then fetches
+the weights of a worker's new layers, and `engines.pipeline.migration` their optimizer state.
+"""
 
 import math
 from bisect import bisect_right
@@ -39,7 +58,7 @@ NO_MEMORY_LIMIT = MemoryLimit()
 
 
 def memory_limit_of(profile: Profile, limit_gib: float) -> MemoryLimit:
-    """Return the memory limit for workers that have `limit_gib` for their layers; 0 means no limit."""
+    """Return the bytes of each layer, and their limit on a worker that has `limit_gib` for layers; 0 means none."""
     if not limit_gib:
         return NO_MEMORY_LIMIT
     sizes = [0] * profile.num_layers
@@ -77,7 +96,7 @@ def cuts_of(
     kind: CutKind,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Cuts:
-    """Return the cut, the bounds of the stages' layers, for each of a team's `count` micro-batches.
+    """Return the bounds between the stages' layers for each of a pipeline's `count` micro-batches.
 
     Stages get layers in proportion to their `capacities`. There is at least one cut, even if `count` is 0. Memory is
     not checked for fractional cuts.
@@ -114,7 +133,7 @@ def layers_held_by_stages(cuts: Cuts, num_stages: int) -> ByStage:
 def fastest_cut_kind(
     sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], memory_limit: MemoryLimit
 ) -> tuple[float, CutKind]:
-    """Return when a team finishes `count` micro-batches with its fastest kind of cut, and that kind.
+    """Simulate `count` micro-batches with each way to cut layers into stages; return the best time and way.
 
     `sizes` has the number of members at each stage. The time is infinite if no cut fits.
     """
@@ -132,9 +151,6 @@ def fastest_cut_kind(
     return min(candidates) if count else (0.0, CutKind.WHOLE)
 
 
-# Cuts are P + 1 bounds for P stages: stage p computes layers [cuts[p], cuts[p + 1]).
-
-
 def cut(
     costs: Sequence[float],
     capacities: Sequence[float],
@@ -143,7 +159,9 @@ def cut(
     limit: float = math.inf,
     delays: Sequence[float] = (),
 ) -> tuple[int, ...]:
-    """Return the bounds of contiguous stages that minimise the maximum of delay + cost / capacity; exact, O(P L^2).
+    """Partition the layers into stages, and return the bounds that minimise the maximum of delay + cost / capacity.
+
+    The result is exact, in O(P L^2) for P stages and L layers.
 
     Of equally good cuts, the one with the leftmost last bound is taken, then the leftmost bound before it, and so on. A
     stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, a stage may have;

@@ -1,4 +1,14 @@
-"""The plan of a view: which member computes what, has which layers, and sums gradients with which others."""
+"""The plan of a view: which worker computes what, holds which layers, and sums gradients with which others.
+
+A plan has a `Task` for each micro-batch, which is its way through the workers. Each `Segment` of it is a run of
+consecutive layers on one worker:
+
+    micro-batch 0    | layers 0-3 on member 0 | layers 4-7 on member 1 |
+    micro-batch 1    | layers 0-4 on member 2      | 5-7 on member 1   |
+
+Weights are placed in *units*: one for each layer, and one for each weight that several layers share. Units that the
+same members hold form a `Bucket`.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -62,7 +72,7 @@ class Plan:
         return micro_batches(self.tasks, len(self.worker_ids))
 
     def stages_by_team(self) -> tuple[tuple[tuple[int, ...], ...], ...]:
-        """Return the members of each stage of each team, indexed as [team][stage]."""
+        """Return the workers of each stage of each pipeline (team), indexed as [team][stage]."""
         team_of = self.team_of()
         members_by_team: list[list[list[int]]] = [[[] for _ in self.stages] for _ in self.teams]
         for stage, members in enumerate(self.stages):
@@ -82,7 +92,7 @@ class Plan:
         return interleaved_layout.cut(unit_elements, len(self.worker_ids), kind, buckets=buckets)
 
     def holders(self, copies: int) -> tuple[tuple[int, ...], ...]:
-        """Choose for each member's shard the members that keep its snapshots."""
+        """Choose for each worker's optimizer shard the workers that keep its in-memory snapshots."""
         stage_of = self.stage_of()
         return snapshot_ring.holders(
             self.domains, copies, [stage_of.get(member, 0) for member in range(len(self.worker_ids))]
@@ -106,7 +116,7 @@ class Plan:
 
 
 def by_team(tasks: Sequence[Task], teams: int, team_of: Mapping[int, int]) -> list[list[Task]]:
-    """Group tasks by the team that computes them; `teams` is their number, and `team_of` has each member's team."""
+    """Group micro-batches by the pipeline (team) that computes them, of `teams`; `team_of` has each worker's."""
     tasks_by_team: list[list[Task]] = [[] for _ in range(teams)]
     for task in tasks:
         tasks_by_team[team_of[task.segments[0].member]].append(task)
@@ -120,7 +130,7 @@ EMPTY_PLAN = Plan(
 
 
 def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int, ...], ...]:
-    """Return, per member, the ids of the micro-batches of which it computes any segment, in the order of `tasks`."""
+    """Return for each worker the ids of the micro-batches of which it computes any layers, in the order of `tasks`."""
     ids: list[list[int]] = [[] for _ in range(num_members)]
     for task in tasks:
         for member in sorted({segment.member for segment in task.segments}):
@@ -129,9 +139,10 @@ def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int,
 
 
 def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket, ...]:
-    """Group the units of weights by the members that hold them, so that each group is reduced as one buffer.
+    """Group the weights by the workers that hold them, so that each group is reduced as one flat buffer.
 
-    `layers` has each member's layers. Buckets are in order of their first unit.
+    `layers` has each worker's layers. Weights are placed in units: those of one layer, or one tied weight. Buckets are
+    in order of their first unit.
     """
     members_by_layers = grouped((member_layers, member) for member, member_layers in enumerate(layers))
     holders: list[set[int]] = [set() for _ in range(profile.num_layers)]

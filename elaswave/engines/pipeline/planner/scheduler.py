@@ -50,7 +50,10 @@ def divide(
     num_micro_batches: int,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
-    """Return the division of the work that gives the shortest step, for members of equal speed."""
+    """Divide workers of equal speed into pipelines (teams), and the layers and micro-batches among them.
+
+    Several groupings are simulated, and the one with the shortest step is returned.
+    """
     single_team = microbatch_resharding.one_team(ranks, parallel.stages)
     if not parallel.fluid:
         return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
@@ -86,7 +89,7 @@ def divide(
 def _share_micro_batches(
     teams: Sequence[ByStage], num_micro_batches: int, end_of_team: Callable[[ByStage, int], float]
 ) -> tuple[tuple[int, ...], float]:
-    """Share the micro-batches between teams; return each team's number, and the time when the last finishes.
+    """Share the micro-batches between pipelines (teams); return each one's number, and when the last finishes.
 
     Shares start in proportion to the teams' sizes. `end_of_team` predicts a team's time for a number of them.
     """
@@ -119,7 +122,7 @@ def _make_division(
     weights: Sequence[float] | None = None,
     speeds: Sequence[float] | None = None,
 ) -> Division:
-    """Cut the layers of each team, and assign its share of the micro-batches to its members.
+    """Cut the layers of each pipeline (team) into stages, and assign its micro-batches to its workers.
 
     Stages get layers in proportion to their members, or to the sums of their `weights`.
     """
@@ -151,7 +154,7 @@ def divide_unevenly(
     message: float,
     memory_limit: MemoryLimit,
 ) -> Division:
-    """Try several divisions for members of different speeds, and return the one with the shortest step.
+    """Divide layers and micro-batches among workers of different speeds, in the way with the shortest step.
 
     Considering speeds never makes a step longer.
     """
@@ -179,7 +182,7 @@ def divide_unevenly(
 
 
 def _uneven_shares(teams: Sequence[ByStage], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
-    """Return the ways to try for sharing the micro-batches between teams with members of different speeds.
+    """Return the ways to try for sharing the micro-batches between pipelines whose workers differ in speed.
 
     One goes by the members' speeds, and one by their squares, as a straggler also widens pipeline bubbles.
     """
@@ -213,7 +216,7 @@ def _step_end(
     speeds: Sequence[float],
     message: float,
 ) -> float:
-    """Return when the last team finishes; for a step too large to simulate, the work of the busiest member.
+    """Simulate a step, and return when its last pipeline finishes; if it is too large, the busiest worker's time.
 
     Operations are ordered for the `planned_speeds`, and computed at `speeds`.
     """
@@ -359,9 +362,9 @@ def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
 
 
 def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
-    """Return the number of micro-batches of each member.
+    """Return the number of micro-batches of each worker.
 
-    Tasks that share their segments are counted together, as a large plan has few different ones.
+    Tasks with the same path through the workers are counted together, as a large plan has few different paths.
     """
     counts = [0] * num_members
     segments_by_identity = {id(task.segments): task.segments for task in tasks}

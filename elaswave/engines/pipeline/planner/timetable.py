@@ -75,6 +75,7 @@ class PipelineSimulation:
     """State of the simulation; every list has one entry per member, unless it says otherwise."""
 
     def __init__(self, segments: Segments, num_members: int, limits: ScheduleLimits) -> None:
+        """Queue the first forward pass of each micro-batch; `segments` has each worker's part of each micro-batch."""
         self._segments = segments
         self._limits = limits
         self._ready: list[list[list[tuple[int, int]]]] = [[[], [], []] for _ in range(num_members)]  # by kind
@@ -150,7 +151,7 @@ class PipelineSimulation:
         heappush(self._ends, (now + ticks, member))
 
     def _end(self, member: int, now: int) -> list[int]:
-        """End a member's operation; returns the other members that may be able to continue."""
+        """End a worker's running pass, mark the passes that waited for it as ready, and return their other workers."""
         segment, kind = divmod(self._running[member], PASSES)
         self._running[member] = IDLE
         if kind == FORWARD:
@@ -176,7 +177,7 @@ class PipelineSimulation:
         return woken
 
     def _mark_ready(self, segment: int, kind: int) -> int:
-        """Mark an operation of a segment as ready; returns its member."""
+        """Queue a forward or backward pass (`kind`) of a segment of layers as ready, and return its worker."""
         member = self._segments.member[segment]
         position = self._segments.forward[segment] if kind == FORWARD else self._segments.backward[segment]
         heappush(self._ready[member][kind], (position, segment))
@@ -231,7 +232,7 @@ def make_timetable(
     virtual_stages: int = 1,
     speeds: Sequence[float] = (),
 ) -> Timetable:
-    """Simulate the pipeline under a schedule, with these `speeds` of the members, or with equal ones.
+    """Order each worker's forward and backward passes by simulating a schedule, at these `speeds` or equal ones.
 
     `gpipe`: a member's backwards follow all its forwards. `1f1b`: a member starts forwards until it holds as many
     segments as it needs on a full grid to stay busy; then each backward makes room for one more. `1f1b-split`: the same
@@ -258,7 +259,7 @@ def end_of(
     schedule: Schedule,
     virtual_stages: int,
 ) -> float:
-    """Return the `finish` of the tasks' timetable, without building the timetable."""
+    """Return how long a pipeline takes for these micro-batches under a schedule, without building its timetable."""
     (end, _), _, tick_cost = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages)
     return end * tick_cost
 
@@ -271,7 +272,7 @@ def _simulate_tasks(
     virtual_stages: int,
     speeds: Sequence[float] = (),
 ) -> tuple[tuple[float, list[int]], Segments, float]:
-    """Simulate some tasks; return the result of `simulate`, the segments at equal speeds, and the length of a tick."""
+    """Simulate a pipeline; return the result of `simulate`, its input at equal speeds, and the cost of a tick."""
     members = sorted(member for group in stages for member in group)
     ticks, tick_cost = ticks_of(costs)
     segments, warmup_segments = segments_of(tasks, stages, members, ticks, virtual_stages)
@@ -281,7 +282,7 @@ def _simulate_tasks(
 
 
 def _at_speeds(segments: Segments, speeds: Sequence[float]) -> Segments:
-    """Return the segments with their times divided by the speed of the member that computes each."""
+    """Return the segments of layers with their pass times divided by the speed of the worker that computes each."""
 
     def stretch(member: int, times: tuple[int, int, int]) -> tuple[int, int, int]:
         forward, inputs, weights = (math.ceil(ticks / speeds[member]) for ticks in times)
@@ -298,7 +299,7 @@ def plan_timetable(
     virtual_stages: int = 1,
     member: int | None = None,
 ) -> Timetable:
-    """Return the timetable for some tasks of a plan; with `member`, only for that member's team.
+    """Order the passes of some micro-batches under a plan; with `member`, only in that worker's pipeline (team).
 
     No team ever waits for another one.
     """
@@ -392,7 +393,7 @@ def transfer_order(
 
 
 def _sender_of(op: Op) -> OpKey:
-    """Return the operation of an adjacent segment whose result `op` needs.
+    """Return the pass on a neighbouring stage whose activations or gradients `op` needs.
 
     The member's own order ensures all other dependencies.
     """
@@ -487,7 +488,7 @@ def _interleaved_order(
 
 
 def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tuple[int, int]]:
-    """Yield the member and the round of each segment of a task.
+    """Yield the worker and the round (virtual stage) of each segment of layers that a micro-batch passes.
 
     A new round begins whenever the micro-batch goes back to an earlier stage.
     """
