@@ -143,7 +143,7 @@ class Checksums:
         return labels[self._rank], labels
 
     def _sample_message(self, sign: int, sender: int, receiver: int, tensor: torch.Tensor) -> None:
-        """Add a sent (`sign` 1) or received (-1) tensor to the checksum, by its bytes, as the ends' dtypes may differ."""
+        """Add a sent (`sign` 1) or received (-1) tensor to the checksum; by bytes, as its dtypes may differ."""
         if tensor.numel():
             self._num_messages[sign, sender, receiver] += 1
             label = self._num_messages[sign, sender, receiver], self._members[sender], self._members[receiver]

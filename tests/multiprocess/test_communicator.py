@@ -88,7 +88,7 @@ def test_every_operation(members: int, transport: str) -> None:
         assert [ranks.result(rank) for rank in range(members)] == ["ok"] * members
 
 
-def test_one_that_may_not_read_the_others_gets_the_same() -> None:
+def test_a_member_without_cross_memory_attach_gets_the_same_results() -> None:
     def body(me: Rank) -> str:
         me.communicator._may_read_peer_memory = me.rank != 1
         return every_operation(me)
@@ -141,7 +141,7 @@ def test_blocked_operation_is_freed_and_redone(operation: str, transport: str) -
         assert [ranks.result(rank) for rank in range(3)] == ["ok"] * 3
 
 
-def test_who_reads_the_memory_of_a_member_that_has_died_waits_for_the_next_view() -> None:
+def test_a_read_of_a_dead_members_memory_waits_for_the_next_view() -> None:
     """Rank 1 is killed after it has told its addresses. Rank 0 reads only then, and before a view has reached it."""
     death, told = os.pipe()
 
@@ -169,7 +169,7 @@ def test_who_reads_the_memory_of_a_member_that_has_died_waits_for_the_next_view(
 
 
 @pytest.mark.parametrize("before", [False, True])
-def test_who_waits_for_a_member_that_has_gone_on_follows_it(before: bool) -> None:
+def test_a_wait_for_a_member_in_a_newer_epoch_is_interrupted(before: bool) -> None:
     """Rank 1 knows of a view that interrupts nobody. Rank 0 enters it, and waits there until all have come."""
 
     def body(me: Rank) -> str:
@@ -216,7 +216,7 @@ def _open_fds() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_two_hundred_edits_leave_nothing_behind() -> None:
+def test_two_hundred_edits_leak_nothing() -> None:
     """Rank 2 is dropped and taken back in every round: links come and go, descriptors and maps stay few."""
 
     def settled(me: Rank, expected: int) -> int:

@@ -140,7 +140,7 @@ STRANGERS = (garbage, large_garbage, silence, half_a_handshake, another_secret, 
 
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("stranger", STRANGERS)
-def test_a_stranger_is_not_listened_to(stranger: Callable[[socket.socket], None], family: str) -> None:
+def test_an_unauthenticated_peer_is_ignored(stranger: Callable[[socket.socket], None], family: str) -> None:
     """It gets no more than a nonce and a proof over its own, and is hung up on, at the latest after a time."""
     with members() as ranks:
         for rank in range(MEMBERS):
@@ -150,7 +150,7 @@ def test_a_stranger_is_not_listened_to(stranger: Callable[[socket.socket], None]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_stranger_that_leaves_in_the_middle_is_forgotten(family: str) -> None:
+def test_a_peer_that_leaves_during_the_handshake_is_forgotten(family: str) -> None:
     with members() as ranks:
         for rank in range(MEMBERS):
             for num_bytes in (0, 1, HELLO_BYTES - 1, HELLO_BYTES):
@@ -159,7 +159,7 @@ def test_a_stranger_that_leaves_in_the_middle_is_forgotten(family: str) -> None:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_strangers_are_few_at_a_time(family: str) -> None:
+def test_unauthenticated_connections_are_bounded(family: str) -> None:
     """Those that come while there are enough are hung up on, and get nothing."""
     with members() as ranks, ExitStack() as stack:
         socks = [stack.enter_context(dial(ranks, 0, family)) for _ in range(4 * STRANGERS_MAX)]

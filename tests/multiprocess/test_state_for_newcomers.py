@@ -19,10 +19,7 @@ def test_a_survivor_and_a_newcomer_that_is_not_ready_receive_next_to_nothing():
     def body(me: Rank) -> list:
         received = []
         arrived = me.communicator.on_frame
-        me.communicator.on_frame = lambda link, frame, payload: (
-            received.append(frame.size),
-            arrived(link, frame, payload),
-        )
+        me.communicator.on_frame = lambda link, frame, data: (received.append(frame.size), arrived(link, frame, data))
         world = me.enter()  # frames may arrive while this waits for the view
         adopted = []
         state = {"agreed": 7, "weights": WEIGHTS}

@@ -84,10 +84,8 @@ def test_links_do_what_a_process_group_fails_to_do():
             def emit(self, event):
                 messages.append(event["message"])
 
-        group, collective_backend = (
-            me.enter(),
-            CollectiveBackend(Collectives.GLOO, me.communicator, Recorder((Sink(),))),
-        )
+        group = me.enter()
+        collective_backend = CollectiveBackend(Collectives.GLOO, me.communicator, Recorder((Sink(),)))
         for _ in range(3):
             steps(me, collective_backend, group, Collectives.GLOO)
 

@@ -95,15 +95,13 @@ class SimCommunicator:
         if target.dead or network.apart(here, there):
             self._dialling.add(peer)
             delay_s = network.latency(here, there) if target.dead else DIAL_TIMEOUT_S
-            worker.later(delay_s, worker.communicator_event, lambda: self._dial_failed(peer))
+            worker.later(delay_s, worker.link_event, lambda: self._dial_failed(peer))
             return
         self._dialling.add(peer)
         mine, theirs = network.connect(worker, here, target, there, breaks=False)
-        mine.on_message = lambda said: worker.communicator_event(lambda: self._came_up(peer, mine))
-        mine.on_close = lambda: worker.communicator_event(lambda: self._dial_failed(peer))
-        theirs.on_message = lambda said: target.communicator_event(
-            lambda: target.communicator.met(worker.worker_id, theirs)
-        )
+        mine.on_message = lambda said: worker.link_event(lambda: self._came_up(peer, mine))
+        mine.on_close = lambda: worker.link_event(lambda: self._dial_failed(peer))
+        theirs.on_message = lambda said: target.link_event(lambda: target.communicator.met(worker.worker_id, theirs))
         theirs.on_close = lambda: None
         network.send(mine, None)
 
@@ -128,8 +126,8 @@ class SimCommunicator:
             return
         self.links[peer] = end
         self.patience.broken_since_s.pop(peer, None)
-        end.on_message = lambda said: self.worker.communicator_event(lambda: self._arrived(peer, *said))
-        end.on_close = lambda: self.worker.communicator_event(lambda: self._broke(peer, end))
+        end.on_message = lambda said: self.worker.link_event(lambda: self._arrived(peer, *said))
+        end.on_close = lambda: self.worker.link_event(lambda: self._broke(peer, end))
 
     def _broke(self, peer: str, end: End) -> None:
         if self.links.get(peer) is end:

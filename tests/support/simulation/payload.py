@@ -128,12 +128,8 @@ class Arithmetic(Engine):
     """The training of one worker."""
 
     def __init__(self, worker: SimWorker) -> None:
-        self._worker, self._member, self._communicator, self._state = (
-            worker,
-            worker.member,
-            worker.communicator,
-            State(),
-        )
+        self._worker, self._member, self._state = worker, worker.member, State()
+        self._communicator = worker.communicator
 
     @property
     def _held(self) -> Held:

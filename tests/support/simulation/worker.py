@@ -108,7 +108,7 @@ class SimWorker(Process):
         if isinstance(self._request, Wait | WaitControl):
             self._look()
 
-    def communicator_event(self, event: Callable[[], None]) -> None:
+    def link_event(self, event: Callable[[], None]) -> None:
         """Something happens at a link; it is noticed when the process looks."""
         self.mesh_in.append(event)
         if isinstance(self._request, Wait):

@@ -28,16 +28,16 @@ def values(dtype, length):
 def verdict(sample, results, damage):
     balances = []
     for rank, result in enumerate(results):
-        checksums, out = Checksums(rank, MEMBERS), torch.empty_like(result)
-        with sample(checksums, rank, out):
+        check, out = Checksums(rank, MEMBERS), torch.empty_like(result)
+        with sample(check, rank, out):
             out.copy_(damage(result) if rank == 1 else result)
-        balances.append(checksums.take_balance(torch.Event.synchronize))
+        balances.append(check.take_balance(torch.Event.synchronize))
     return wrong_operations(balances)
 
 
 def verdict_on_sums(rows, damage):
     sums = (rows[0] + rows[1] + rows[2]).chunk(3)
-    return verdict(lambda checksums, rank, out: checksums.reducing(out, rows[rank]), sums, damage)
+    return verdict(lambda check, rank, out: check.reducing(out, rows[rank]), sums, damage)
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
@@ -56,9 +56,7 @@ def test_a_sum_may_be_nan_only_if_an_addend_is_not_finite():
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_gathers(damage):
     rows = values(torch.bfloat16, LENGTH)
-    routes = verdict(
-        lambda checksums, rank, out: checksums.gathering(out, rows[rank]), [rows.view(-1)] * 3, DAMAGES[damage]
-    )
+    routes = verdict(lambda check, rank, out: check.gathering(out, rows[rank]), [rows.view(-1)] * 3, DAMAGES[damage])
     assert routes == ["all-gathers"] * (damage != "none")
 
 
@@ -66,7 +64,7 @@ def test_gathers(damage):
 def test_a_message_must_come_from_its_sender(distance, routes):
     rows = values(torch.bfloat16, LENGTH)
 
-    def pass_on(checksums, rank, out):
-        return checksums.shifting([((rank + 1) % 3, rows[rank])], [((rank - 1) % 3, out.view(torch.uint8))])
+    def pass_on(check, rank, out):
+        return check.shifting([((rank + 1) % 3, rows[rank])], [((rank - 1) % 3, out.view(torch.uint8))])
 
     assert verdict(pass_on, rows.roll(distance, 0), DAMAGES["none"]) == routes

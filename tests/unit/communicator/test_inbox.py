@@ -65,7 +65,7 @@ def test_newer_frames_wait_for_their_epoch_and_older_ones_are_forgotten(link: Li
     assert not inbox.post((PEER, GROUP, 5, 1), buffer).done
 
 
-def test_who_is_no_member_is_not_ahead(link: Link) -> None:
+def test_the_epoch_of_a_non_member_is_ignored(link: Link) -> None:
     inbox = Inbox()
     inbox.enter(5, set())
     inbox.on_frame(link, frame(FrameKind.NOTE, 9), b"")
@@ -80,7 +80,7 @@ def test_another_size_than_asked_for_is_refused(link: Link, size: int) -> None:
         inbox.on_frame(link, frame(FrameKind.DATA, 1, size=size), bytes(size))
 
 
-def test_what_nobody_asks_for_is_bounded(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_frames_without_a_posted_receive_are_bounded(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "NOTES_MAX", 10)
     monkeypatch.setattr(inbox_module, "EARLY_BYTES_MAX", 10)
     inbox = entered(1)
@@ -93,7 +93,7 @@ def test_what_nobody_asks_for_is_bounded(link: Link, monkeypatch: pytest.MonkeyP
         inbox.on_frame(link, frame(FrameKind.DATA, 1, size=1), bytes(1))
 
 
-def test_what_a_peer_offers_is_read_in_its_memory_and_whole_when_it_says_so(
+def test_an_offered_message_is_read_in_the_peers_memory_and_ends_with_its_last_frame(
     link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers: list[Frame] = []

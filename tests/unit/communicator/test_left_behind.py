@@ -49,13 +49,13 @@ def test_what_was_sent_before_others_went_on_still_counts_after_a_long_wait(worl
     assert arrived
 
 
-def test_who_stays_behind_for_long_gives_up(world: World):
+def test_a_member_that_stays_in_an_old_epoch_gives_up(world: World):
     world.after(7 * LEFT_BEHIND_S, world.leave_behind)
     with pytest.raises(PeerLost):
         world.communicator.wait(lambda: False)
 
 
-def test_every_epoch_begins_with_patience(world: World):
+def test_every_epoch_restarts_the_grace_period(world: World):
     world.leave_behind()
     with pytest.raises(PeerLost):
         world.communicator.wait(lambda: False)

@@ -83,7 +83,7 @@ def data(epoch: int, payload: bytes) -> tuple[bytes, memoryview]:
     return pack(FrameKind.DATA, last=True, epoch=epoch, size=len(payload), place=0), memoryview(payload)
 
 
-def test_links_introduce_themselves(pair: Pair) -> None:
+def test_links_exchange_their_worker_ids(pair: Pair) -> None:
     assert [link.peer for link in pair.links] == ["b" * 12, "a" * 12]
     for link in pair.links:
         link.open_memory()
@@ -116,7 +116,7 @@ def test_a_half_sent_frame_is_finished_and_unsent_ones_are_dropped(pair: Pair) -
     assert all(payload == bytes([i]) * FRAME_BYTES_MAX for i, (_, payload) in enumerate(frames[:-1]))
 
 
-def test_half_received_payload_runs_aside(pair: Pair) -> None:
+def test_a_half_received_payload_of_an_old_epoch_is_discarded(pair: Pair) -> None:
     """The buffer of the old epoch is not written any more once it has been left."""
     sender, receiver = pair.links
     buffer = bytearray(FRAME_BYTES_MAX)

@@ -30,7 +30,7 @@ def start(outbox: Outbox, tag: int, num_bytes: int, *, low_priority: bool = Fals
     return outbox.start((PEER, 0, 1, tag), np.zeros(num_bytes, np.uint8), low_priority=low_priority)
 
 
-def test_an_activation_is_behind_one_frame_of_state_at_most_in_a_socket():
+def test_an_activation_waits_for_at_most_one_frame_of_state_in_a_socket():
     wire = Wire()
     outbox = Outbox({PEER: wire})
     state = start(outbox, STATE, 3 * FRAME_BYTES_MAX, low_priority=True)

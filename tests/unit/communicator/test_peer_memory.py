@@ -45,7 +45,7 @@ def test_more_is_copied_than_the_kernel_takes_in_one_call(count: int, size: int)
     assert not PeerMemory(os.getpid()).copy([*transfers[:2], (0, address_of(here), 1)])
 
 
-def test_a_card_tells_whether_the_other_end_can_be_read(monkeypatch: pytest.MonkeyPatch):
+def test_a_read_probe_tells_whether_the_peers_memory_can_be_read(monkeypatch: pytest.MonkeyPatch):
     near, far = socket.socketpair()
     with near, far:
         probe = ReadProbe()

@@ -133,7 +133,7 @@ def test_equal_rows_travel_once():
 
 
 @pytest.mark.parametrize(("size", "odd_rank"), [(2, 0), (2, 1), (40, 0), (40, 1), (40, 2), (40, 39)])
-def test_all_learn_that_one_member_is_elsewhere(size, odd_rank):
+def test_all_learn_that_one_member_is_in_another_exchange(size, odd_rank):
     def call(group):
         if group.rank == odd_rank:
             return reports.exchange(group, None, "evaluates")

@@ -22,7 +22,7 @@ def test_a_step_of_1b_parameters_on_8_devices():
     assert replicated(SMALL, nccl=False).step_s == pytest.approx(3.1, rel=0.03)
 
 
-def test_memory_of_a_whole_model():
+def test_memory_of_an_unsharded_model():
     assert ddp(SMALL).device_bytes == 20e9
     assert (
         replicated(SMALL, nccl=True).device_bytes == 25e9

@@ -55,14 +55,12 @@ def test_a_baseline_makes_a_plan_or_says_why_not(name, job, data):
     plan = made(BASELINES[name], job)
     if plan is None:
         return
-    computed = [
-        (t.micro_batch, i) for t in plan.tasks for segment in t.segments for i in range(segment.start, segment.stop)
-    ]
+    computed = [(t.micro_batch, i) for t in plan.tasks for s in t.segments for i in range(s.start, s.stop)]
     assert computed == [(i, k) for i in range(config.micro_batches) for k in range(profile.num_layers)]
     used = [set() for _ in plan.layers]
     team_of = plan.team_of()
     for task in plan.tasks:
-        assert len({team_of[segment.member] for segment in task.segments}) == 1
+        assert len({team_of[s.member] for s in task.segments}) == 1
         assert all(first.member != second.member for first, second in pairwise(task.segments))
         for segment in task.segments:
             used[segment.member].update(range(segment.start, segment.stop))
@@ -77,9 +75,7 @@ def test_a_baseline_makes_a_plan_or_says_why_not(name, job, data):
     assert sorted(unit for bucket in plan.buckets for unit in bucket.units) == list(range(len(profile.users)))
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), st.just([0])))
     for task in remaining_tasks(plan, missing, profile.costs):
-        assert all(
-            set(range(segment.start, segment.stop)) <= set(plan.layers[segment.member]) for segment in task.segments
-        )
+        assert all(set(range(s.start, s.stop)) <= set(plan.layers[s.member]) for s in task.segments)
 
 
 @settings(max_examples=60, deadline=None)

@@ -25,7 +25,7 @@ def draw(samples, *, seed=1, step=1, layer=1, site=0, keep=0.9, shape=SHAPE):
 
 @settings(deadline=None, max_examples=50)
 @given(st.lists(st.integers(0, 1 << 40), min_size=1, max_size=6, unique=True))
-def test_a_sample_draws_the_same_in_any_company(samples):
+def test_a_sample_draws_the_same_in_any_batch(samples):
     together = draw(samples)
     for row, sample in zip(together, samples, strict=True):
         assert torch.equal(row, draw([sample])[0])

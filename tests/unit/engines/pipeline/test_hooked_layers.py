@@ -172,7 +172,7 @@ def test_a_hook_on_a_weight_that_layers_share() -> None:
     check(seeded(lambda: [*shared(), nn.Linear(4, 1)]), X, seeded(lambda: [*shared(), nn.Linear(4, 1)]))
 
 
-def test_a_layer_that_shortens_rows_of_a_parameter_of_its_own_is_refused() -> None:
+def test_a_layer_that_renormalises_its_own_parameter_is_refused() -> None:
     class Table(nn.Module):
         def __init__(self) -> None:
             super().__init__()

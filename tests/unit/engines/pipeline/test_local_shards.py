@@ -1,4 +1,4 @@
-"""What a worker holds of the state: only whole layouts are on offer, and shards travel in pieces of buckets."""
+"""A worker's shards: only verified layouts are offered to a recovery, and shards travel in pieces of buckets."""
 
 from collections.abc import Iterable
 from types import SimpleNamespace
@@ -91,13 +91,13 @@ def local_shards(*, whole: bool = True) -> LocalShards:
     )
 
 
-def test_a_whole_layout_offers_its_shard_at_every_version_and_its_copies():
+def test_a_verified_layout_offers_its_shard_at_every_version_and_its_snapshots():
     offers = [(offer.shard, offer.version, offer.owner) for offer in local_shards().offers()]
     assert offers == [(1, 4, True), (1, 3, True), (0, 4, False)]
     assert {(offer.layout_epoch, offer.num_shards) for offer in local_shards().offers()} == {(7, 2)}
 
 
-def test_a_layout_that_is_not_proved_whole_offers_nothing():
+def test_an_unverified_layout_offers_nothing():
     assert local_shards(whole=False).offers() == ()
 
 
@@ -119,7 +119,7 @@ def test_digests_of_all_shards_are_the_digest_of_the_whole():
     assert combine([held.digest(0, 4), held.digest(1, 4)]) != digest(((0, 14),), {"master": FLAT})
 
 
-def test_the_last_three_announcements_are_remembered():
+def test_the_digests_of_the_last_three_versions_are_kept():
     held = local_shards()
     for version in (1, 2, 3, 4):
         held.record_digests(version, [version, version + 1])

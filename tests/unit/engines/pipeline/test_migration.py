@@ -1,4 +1,4 @@
-"""A shard arrives behind the training: taken in when it is there, waited for when it is needed, and once."""
+"""A shard migrates in the background: it is unpacked when it arrives, and waited for only when it is needed."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -14,8 +14,8 @@ from elaswave.errors import PeerLost
 VERSION = 4
 
 
-class Arrival:
-    """Something on its way, which somebody may be lost over."""
+class FakeRemap:
+    """A transfer that logs its calls; with `lost`, a peer fails while it is waited for."""
 
     def __init__(self, log: list[str], name: str, *, lost: bool = False) -> None:
         self.is_ready, self.is_contiguous, self.bytes_received = False, False, 100
@@ -47,8 +47,8 @@ class Arrival:
         self._log.append(f"take {self._name}")
 
 
-class Held:
-    """A layout that writes down what is done with it."""
+class FakeShards:
+    """A worker's new shards, which log what is done with them."""
 
     def __init__(self, log: list[str]) -> None:
         self.index = 3
@@ -72,15 +72,15 @@ def log() -> list[str]:
 
 @pytest.fixture
 def thread():
-    with make_thread() as one:
-        yield one
+    with make_thread() as executor:
+        yield executor
 
 
 def migration(
     log: list[str], thread: Any, *, shards: Any = None, sums: Any = None, extra: torch.Tensor | None = None
 ) -> Migration:
     scalars = {"step": 4.0} if shards else None
-    return Migration(Held(log), VERSION, thread, scalars, shards, sums, extra)  # type: ignore[arg-type]
+    return Migration(FakeShards(log), VERSION, thread, scalars, shards, sums, extra)  # type: ignore[arg-type]
 
 
 BEGUN = ["ask for shards", "pack shards", "keep shards", "send shards"]
@@ -95,7 +95,7 @@ def go_on_until(moving: Migration, log: list[str], last: str) -> None:
 
 
 def test_what_has_not_arrived_is_not_waited_for_between_operations(thread, log):
-    shards = Arrival(log, "shards")
+    shards = FakeRemap(log, "shards")
     moving = migration(log, thread, shards=shards)
     moving.progress()
     for last in ("send shards", "keep shards"):
@@ -110,7 +110,7 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread, log):
 
 
 def test_what_needs_no_packing_is_sent_without_the_background_thread(thread, log):
-    shards = Arrival(log, "shards")
+    shards = FakeRemap(log, "shards")
     shards.is_contiguous = True
     thread.shutdown()
     migration(log, thread, shards=shards).progress()
@@ -119,22 +119,22 @@ def test_what_needs_no_packing_is_sent_without_the_background_thread(thread, log
 
 def test_a_thread_that_packs_at_once_is_not_overwritten_by_the_main_one(thread, log):
     eager = SimpleNamespace(submit=lambda task: (future := thread.submit(task), future.result())[0])
-    moving = migration(log, eager, shards=Arrival(log, "shards"))
+    moving = migration(log, eager, shards=FakeRemap(log, "shards"))
     moving.progress()
     assert moving.state is MigrationState.PACKED
 
 
 def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
     """A step may end right after the shard has arrived, and would then wait for the kernel."""
-    moving = migration([], thread, shards=Arrival([], "shards"))
+    moving = migration([], thread, shards=FakeRemap([], "shards"))
     for _ in range(2):
         moving.progress()
     thread.shutdown()
     assert moving._new_shards.memory.tolist() == [0.0] * 4
 
 
-def test_it_arrives_once(thread, log):
-    moving = migration(log, thread, shards=Arrival(log, "shards"))
+def test_a_shard_is_transferred_once_and_stays_verified(thread, log):
+    moving = migration(log, thread, shards=FakeRemap(log, "shards"))
     moving.progress()
     for state in (MigrationState.ARRIVED, MigrationState.VERIFIED):
         moving.finish()
@@ -153,7 +153,7 @@ def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread, log):
     assert moving.waited_s > 0
 
 
-def test_a_layout_that_was_filled_at_once_is_only_copied(thread, log):
+def test_a_shard_that_is_filled_already_only_sends_its_snapshots(thread, log):
     moving = migration(log, thread)
     moving.progress()
     moving.progress()
@@ -163,7 +163,7 @@ def test_a_layout_that_was_filled_at_once_is_only_copied(thread, log):
 
 
 def test_after_a_loss_nothing_has_arrived(thread, log):
-    moving = migration(log, thread, shards=Arrival(log, "shards", lost=True))
+    moving = migration(log, thread, shards=FakeRemap(log, "shards", lost=True))
     moving.progress()
     with pytest.raises(PeerLost):
         moving.finish()
@@ -173,7 +173,7 @@ def test_after_a_loss_nothing_has_arrived(thread, log):
 
 
 def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread, log):
-    moving = migration(log, thread, sums=Arrival(log, "sums"), extra=torch.tensor([1, 2]))
+    moving = migration(log, thread, sums=FakeRemap(log, "sums"), extra=torch.tensor([1, 2]))
     assert moving.bytes_received == 100
     taken = moving.take_sums()
     assert taken.tolist() == [1, 2]

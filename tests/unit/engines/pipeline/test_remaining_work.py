@@ -134,7 +134,7 @@ def test_only_what_had_been_begun_is_computed_a_second_time():
     assert [one.recomputed_share for one in left] == [0.5, 0.5]
 
 
-def test_work_done_again_is_weighed_by_what_it_takes():
+def test_recomputed_work_is_counted_by_its_cost():
     """Of one of four micro-batches the last layer: a whole forward, and both halves of half of the backward."""
     members = [done({m: range(LAYERS) for m in (0, 2, 3)}), done({1: [0, 1, 2]}, begun=[1])]
     assert plan_from(members).recomputed_share == pytest.approx((8 + 4 + 4) / (3 * 8 * 4))

@@ -1,4 +1,4 @@
-"""What a step weighs on its way gives the digests of the shard before and after it."""
+"""One pass over a step's state gives the digests of the shard before and after it."""
 
 import functools
 

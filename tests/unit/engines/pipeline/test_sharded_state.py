@@ -17,11 +17,11 @@ from elaswave.state.numerics.digests import combine
 STEP, DIGESTS, ARRIVED, UNITS = 3, (11, 12), 555, (21, 22)
 
 
-class Held:
+class FakeShards:
     """A layout whose digests are told to it."""
 
-    def __init__(self, number: int, *, whole: bool = False, copies: int = 0) -> None:
-        self.layout_number, self.is_verified, self.index = number, whole, 0
+    def __init__(self, number: int, *, is_verified: bool = False, copies: int = 0) -> None:
+        self.layout_number, self.is_verified, self.index = number, is_verified, 0
         self.digests: dict[int, tuple[int, ...]] = {}
         self._copies = copies
         self.optimizer = SimpleNamespace(commit=Mock())
@@ -37,7 +37,7 @@ class Held:
 def entered(
     state: ShardedState, number: int = 5, *, pending: bool = True, copies: int = 0, source: Any = None
 ) -> tuple[Any, Any]:
-    held: Any = Held(number, whole=not pending, copies=copies)
+    held: Any = FakeShards(number, is_verified=not pending, copies=copies)
     moving: Any = Mock(state=MigrationState.ARRIVED if pending else MigrationState.VERIFIED, digest=ARRIVED)
     moving.mark_verified = partial(Migration.mark_verified, moving)
     state.enter(held, moving, combine(DIGESTS), UNITS, source)
@@ -55,7 +55,7 @@ def finished(*, spoiled: bool = False) -> CommitReport:
     return CommitReport(is_writing=False, was_damaged=spoiled, mhz=1000)
 
 
-def test_a_vote_proves_a_layout_whole_once():
+def test_a_vote_verifies_a_layout_once():
     state = ShardedState(Snapshot())
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
@@ -65,7 +65,7 @@ def test_a_vote_proves_a_layout_whole_once():
     state.check_vote(STEP, vote((0, 0)))
 
 
-def test_what_was_not_sent_does_not_make_a_layout_whole():
+def test_a_wrong_digest_leaves_a_layout_unverified():
     state = ShardedState(Snapshot())
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
@@ -76,14 +76,14 @@ def test_what_was_not_sent_does_not_make_a_layout_whole():
 @pytest.mark.parametrize(
     ("told", "what"), [(vote(weights=2), "2 units"), (vote(copies=1), "snapshots of step 3 are damaged: 1")]
 )
-def test_damage_that_a_vote_tells_is_named(told: Vote, what: str):
+def test_corruption_in_a_vote_is_named(told: Vote, what: str):
     state = ShardedState(Snapshot())
     entered(state, pending=False)
     with pytest.raises(Damaged, match=what):
         state.check_vote(STEP, told)
 
 
-def test_damage_of_one_step_is_forgiven_a_few_times_and_that_of_another_starts_anew():
+def test_a_corrupted_step_is_restored_a_few_times_and_each_step_counts_anew():
     state = ShardedState(Snapshot())
     entered(state, pending=False)
     reports = [finished(), finished(spoiled=True)]
@@ -122,7 +122,7 @@ def test_numbers_of_layouts_grow():
 
 
 @pytest.mark.parametrize(("scrub", "pending", "expected"), [(0, False, 0), (3, False, 4), (2, False, 0), (3, True, 0)])
-def test_copies_are_looked_at_every_so_many_steps(scrub: int, pending: bool, expected: int):
+def test_snapshots_are_scrubbed_every_so_many_steps(scrub: int, pending: bool, expected: int):
     state = ShardedState(Snapshot(scrub_steps=scrub))
     entered(state, pending=pending, copies=4)
     assert state.damaged_snapshots(STEP) == expected

@@ -1,4 +1,4 @@
-"""Work behind the training is done in order, by a thread of low priority or by who cannot wait for it any longer."""
+"""Background tasks run in order, on a thread of low priority or on the thread that waits for them."""
 
 import os
 import threading
@@ -49,7 +49,7 @@ def test_what_the_thread_has_not_begun_is_done_here_and_in_order(thread, monkeyp
     assert tasks.is_done
 
 
-def test_nothing_is_under_way_once_it_is_dropped(thread):
+def test_no_task_runs_after_drop(thread):
     begun, go_on, done = threading.Event(), threading.Event(), list[str]()
 
     def first() -> None:
@@ -68,14 +68,14 @@ def test_nothing_is_under_way_once_it_is_dropped(thread):
     assert done == ["first"]
 
 
-def test_what_goes_wrong_is_told_to_who_needs_it(thread):
+def test_an_error_of_a_task_is_raised_by_finish(thread):
     tasks = TaskQueue(thread)
     tasks.add(lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         tasks.finish()
 
 
-def test_training_goes_first(thread):
+def test_the_background_thread_has_a_lower_priority(thread):
     own = os.getpriority(os.PRIO_PROCESS, 0)
     assert thread.submit(lambda: os.getpriority(os.PRIO_PROCESS, 0)).result() == min(own + NICENESS, NICENESS_MAX)
     assert os.getpriority(os.PRIO_PROCESS, 0) == own

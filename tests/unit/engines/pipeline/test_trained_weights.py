@@ -88,7 +88,7 @@ def test_a_module_has_the_weights_of_now_between_steps_and_of_the_last_step_afte
     again(X).sum().backward()  # it is a module as any other
 
 
-def test_evaluating_shortens_no_rows_while_the_job_trains() -> None:
+def test_evaluating_renormalises_no_rows_while_the_job_trains() -> None:
     tokens = torch.arange(32).view(8, 4) % 9
 
     def limited() -> nn.Sequential:

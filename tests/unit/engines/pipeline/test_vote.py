@@ -123,12 +123,12 @@ def test_gradients_of_one_layer_in_place_of_another_are_found() -> None:
         count(one({0: 1.0, 1: 2.0}, {0: [(0, 3), (0, 1)], 1: [(1, 3)]}), 2)
 
 
-def test_a_shard_of_which_nobody_tells_has_no_digest() -> None:
+def test_a_shard_that_nobody_reports_has_no_digest() -> None:
     told = ballot({0: 1.0}, {0: TargetCount(8, 8.0)}, {0: [(0, 3)]}, (0,) * LIMBS, {1: 7, 2: -1}, 1, 3)
     assert count(told, 1, 3).digests == (0, 7, (1 << 64) - 1)
 
 
-def test_a_gradient_is_weighed_over_all_shards() -> None:
+def test_the_gradient_norm_covers_all_shards() -> None:
     whole = ballot({0: 0.5}, {0: TargetCount(8, 8.0)}, {0: [(0, 3)]}, (0, 3, 1 << 50, 5), {0: 1}, 1, 2)
     rest = ballot({}, {}, {}, (1, 2, 1 << 50, 1), {1: 2}, 1, 2)
     vote = count(whole + rest, 1, 2)

@@ -70,7 +70,7 @@ def test_a_bucket_can_be_reduced_into_shards_and_gathered_from_them(layout):
 
 
 @given(any_layout)
-def test_spans_and_pieces_have_no_seams(layout):
+def test_adjacent_spans_and_pieces_are_merged(layout):
     found = [span for bucket in range(len(layout.buckets)) for span in layout.spans(bucket)]
     found += [ranges for shard in range(layout.num_shards) for _, ranges in layout.pieces(shard)]
     assert all(a[1] < b[0] for ranges in found for a, b in itertools.pairwise(ranges))
@@ -97,7 +97,7 @@ def test_contiguous_buckets_are_balanced(layout):
 
 
 @given(any_layout)
-def test_interleaved_buckets_are_balanced_per_stretch_of_units(layout):
+def test_interleaved_buckets_are_balanced_per_run_of_units(layout):
     assume(layout.kind is ZeroLayout.INTERLEAVED)
     for bucket, (units, members) in enumerate(layout.buckets):
         mean = size_of(layout, bucket) / len(members)

@@ -70,7 +70,7 @@ def test_impossible_cuts_are_errors(sizes, number, chunk):
         cut(sizes, number, "interleaved", chunk)
 
 
-def test_contiguous_shards_are_one_stretch():
+def test_contiguous_shards_are_one_range():
     layout: Layout = cut([1000] * 10, 4, "contiguous", 10)
     for shard in range(4):
         ranges = layout.ranges(shard)

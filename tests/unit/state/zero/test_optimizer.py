@@ -144,7 +144,7 @@ def test_shards_have_the_bits_of_the_plain_optimizer(name, shard):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_steps_can_be_taken_back_and_repeated(name):
+def test_steps_can_be_rolled_back_and_repeated(name):
     optimizer = sharded(name, SHARDS["odd"])
     for step in range(1, STEPS + 1):
         part = pick(gradient(step), optimizer.ranges)
@@ -260,7 +260,7 @@ def test_optimizers_that_are_not_elementwise_are_refused(make):
 
 
 @pytest.mark.parametrize("shard", SHARDS)
-def test_runs_are_the_stretches_of_a_shard_in_some_spans(shard):
+def test_runs_are_the_local_ranges_of_a_shard_in_some_spans(shard):
     ranges = SHARDS[shard]
     flags = pick(torch.zeros(SIZE).index_fill_(0, torch.cat([torch.arange(a, b) for a, b in DECAYED]), 1), ranges)
     stretches = runs_in_shard(ranges, DECAYED)

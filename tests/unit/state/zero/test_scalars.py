@@ -23,7 +23,7 @@ def stored(groups: Groups, *steps: int) -> dict[str, Any]:
     return json.loads(json.dumps({FRESH: False, **group_marks(groups), **counted}))
 
 
-def test_default_groups_are_stored_without_a_word():
+def test_default_groups_add_no_scalars():
     assert stored(DEFAULT, 3, 3) == {FRESH: False, "0.step": 3, "1.step": 3}
     assert match_scalars(stored(DEFAULT, 3, 4), DEFAULT) == stored(DEFAULT, 3, 4)
 

@@ -123,7 +123,7 @@ def established(**options) -> Members:
 
 @pytest.mark.parametrize("repeat", [False, True])
 @pytest.mark.parametrize("rule", RULES)
-def test_copies_have_the_bits_of_their_owners_at_every_step(repeat: bool, rule: str):
+def test_snapshots_have_the_bits_of_their_owners_at_every_step(repeat: bool, rule: str):
     members = established(repeat=repeat, rule=rule)
     members.check(0)
     for version in range(1, 6):
@@ -135,7 +135,7 @@ def test_copies_have_the_bits_of_their_owners_at_every_step(repeat: bool, rule: 
 
 
 @pytest.mark.parametrize("repeat", [False, True])
-def test_copies_may_begin_in_the_middle_of_a_run(repeat: bool):
+def test_snapshots_may_begin_in_the_middle_of_a_run(repeat: bool):
     members = established(repeat=repeat)
     for version in (1, 2):
         members.step(version)
@@ -163,7 +163,7 @@ def test_a_committed_step_survives_although_none_of_its_state_was_sent(rule: str
         assert decision.version == 2
 
 
-def test_a_copy_that_has_received_half_of_a_state_catches_up():
+def test_a_snapshot_that_has_received_half_of_a_state_catches_up():
     members = established()
     members.step(1)
     members.begin_step(2)
@@ -222,7 +222,7 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
 
 @pytest.mark.parametrize("repeat", [False, True])
 @pytest.mark.parametrize("instant", range(5))
-def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, instant: int):
+def test_a_step_that_is_rolled_back_leaves_nothing_in_the_snapshots(repeat: bool, instant: int):
     members = established(repeat=repeat)
     parts = [functools.partial(members.update, 1, shortened=True), members.finish, members.commit]
     parts.append(members.apply_update if repeat else members.renew)
@@ -240,7 +240,7 @@ def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, i
 
 @pytest.mark.parametrize("shortened", [False, True])
 @pytest.mark.parametrize("rule", RULES)
-def test_copies_that_repeat_steps_have_a_second_version_only_in_a_recovery(rule: str, shortened: bool):
+def test_snapshots_that_repeat_steps_have_a_second_version_only_in_a_recovery(rule: str, shortened: bool):
     members = established(repeat=True, rule=rule)
     renewals = [members.renew, members.apply_update, members.renew, members.establish, members.renew, members.renew]
     for version, renew in enumerate(renewals, 1):
@@ -266,7 +266,7 @@ def test_a_gradient_is_a_third_of_the_bytes_of_a_state():
     assert 4 * sent[True] <= sent[False] < 4.5 * sent[True]
 
 
-def test_digests_of_copies_and_owners_add_up_to_the_same_whole():
+def test_digests_of_snapshots_and_owners_add_up_to_the_same_whole():
     members = established(repeat=True)
     members.begin_step(1)
     owners = [digest(o.ranges, o.state(1).tensors) for o in members.optimizers]
@@ -295,7 +295,7 @@ def test_two_versions_are_not_sent_at_once():
 
 
 @pytest.mark.parametrize("repeat", [False, True])
-def test_copies_that_have_freed_their_previous_version_still_follow_their_owners(repeat):
+def test_snapshots_that_have_freed_their_previous_version_still_follow_their_owners(repeat):
     members = established(repeat=repeat)
     copies = [(shard, copy) for snapshots in members.all_snapshots for shard, copy in snapshots.copies.items()]
     for version in (1, 2, 3):

@@ -28,7 +28,7 @@ def tokens(start: int, count: int, length: int = 4) -> TokenDataset:
     return TokenDataset(np.arange(start, start + count * length + 1, dtype=np.uint16), length, 1 << 16)
 
 
-def test_samples_of_all_tasks_lie_one_behind_the_other():
+def test_samples_of_all_tasks_are_concatenated():
     data = TaskSequence([(1, tokens(0, 5)), (7, tokens(1000, 3))])
     assert len(data) == 8
     assert data.sample(4)[0] == 16

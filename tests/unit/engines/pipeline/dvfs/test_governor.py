@@ -97,7 +97,7 @@ def test_what_is_clipped_or_refused_is_chosen_around_by_all_alike(
     assert chosen == {tuple(rounds[-1])}
 
 
-def test_nothing_is_decided_until_all_have_told(plan: Plan, made: list[Workers]) -> None:
+def test_nothing_is_decided_until_all_have_reported_their_clocks(plan: Plan, made: list[Workers]) -> None:
     made.append(workers := Workers(plan))
     workers.begin()
     workers.commit(told=[1000, NOT_YET, 1000])
@@ -155,7 +155,7 @@ def test_clocks_that_are_off_are_left_alone(plan: Plan, made: list[Workers]) -> 
         (DvfsBackend.NVML, {"gpus": "0,1", "gpu": "GPU-b6e1"}, 1),  # CUDA may count them in another order
     ],
 )
-def test_whose_clock_it_is(
+def test_each_backend_finds_the_device_of_a_worker(
     backend: DvfsBackend, named: dict[str, str], device: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "pynvml", FakeNvml())

@@ -91,7 +91,7 @@ def test_other_layers_pass(make):
     check_layer(Net(), "0", within(make()))
 
 
-def test_a_layer_without_memory_behind_its_shapes_is_looked_at_too():
+def test_a_layer_on_the_meta_device_is_checked_too():
     with torch.device("meta"):
         check_layer(Net(), "0", nn.Linear(1 << 20, 1 << 20))
         with pytest.raises(ConfigError, match=r"is torch\.float16"):

@@ -115,7 +115,7 @@ def listed(ops: Sequence[Operation]) -> list[str]:
     st.sampled_from(Schedule),
     st.booleans(),
 )
-def test_whoever_is_left_of_whatever_grid_has_the_bits_of_one_member(ranks, grid, schedule, fluid):
+def test_any_survivors_of_any_grid_have_the_bits_of_one_worker(ranks, grid, schedule, fluid):
     stages, virtual_stages = grid
     crew = crew_of(ranks, stages=stages, virtual_stages=virtual_stages, schedule=schedule, fluid=fluid)
     crew.compute(crew.plan.tasks)
@@ -171,7 +171,7 @@ def test_gradients_of_weights_fill_the_time_of_waiting(schedule):
     assert same_sums(crew.sums(), reference()[1])
 
 
-def test_for_what_has_arrived_nothing_is_pulled_forward():
+def test_no_weight_gradient_runs_early_if_the_message_has_arrived():
     """The first member only sends, and runs before the second."""
     crew = crew_of(range(2), stages=2, schedule=Schedule.SPLIT)
     tasks = remaining_tasks(crew.plan, {m: [LAYERS - 1] for m in range(MICRO_BATCHES)}, COSTS)
@@ -181,7 +181,7 @@ def test_for_what_has_arrived_nothing_is_pulled_forward():
     assert crew.spans[1].count(crew.spans[1][0].replace("F", "W")) == 1
 
 
-def test_every_member_looks_up_after_every_operation():
+def test_every_member_polls_after_every_operation():
     crew, seen = crew_of(range(2), stages=2), [0, 0]
 
     def poll(member: int, group: FakeGroup) -> None:

@@ -56,7 +56,7 @@ def test_the_table_of_these_tests():
 
 
 @given(keys())
-def test_places_tile_each_bucket_in_order_of_units(mine):
+def test_units_tile_each_bucket_in_order(mine):
     buckets = Buckets(TABLE, mine)
     assert buckets.keys == tuple(mine)
     assert buckets.units == tuple(sorted(unit for key in mine for unit in key))
@@ -79,7 +79,7 @@ def test_parameters_lie_in_their_unit_in_flat_order(mine):
             )
 
 
-def test_what_is_not_held_has_no_place():
+def test_a_unit_that_is_not_held_is_in_no_bucket():
     buckets = Buckets(TABLE, [(1,)])
     with pytest.raises(KeyError):
         buckets.of_unit(0)
@@ -149,7 +149,7 @@ def test_only_the_wanted_version_is_carried_over():
     assert weights.unit(0) is None
 
 
-def test_a_put_is_rounded():
+def test_weights_are_rounded_to_the_compute_dtype():
     weights = weights_of([(0, 1)], torch.bfloat16, None)
     values = torch.full((SIZES[1],), 1.001)
     weights.put(1, values, 4)
@@ -173,7 +173,7 @@ def test_what_is_about_to_be_overwritten_has_no_version():
     assert weights.versions == {3: 1}
 
 
-def test_it_is_told_when_units_lie_elsewhere():
+def test_weights_report_when_their_memory_has_moved():
     weights = weights_of([(0, 1)])
     told = []
     for version in range(1, 4):
@@ -271,7 +271,7 @@ def test_a_step_begins_without_sums_and_ends_without_records():
     assert gradients.spans() == {}
 
 
-def test_records_are_told_as_ranges():
+def test_summed_layers_are_reported_as_ranges():
     gradients = gradients_of([])
     gradients.record(4, [3, 0])
     gradients.record(4, [1])
@@ -286,7 +286,7 @@ def test_ranges_are_as_few_as_possible(numbers):
     assert all(first[1] < second[0] for first, second in pairwise(spans))
 
 
-def test_memory_of_sums_that_are_over_is_used_again():
+def test_memory_of_dropped_gradient_sums_is_reused():
     gradients = gradients_of([(0, 1)])
     memory = gradients.sums[0, 1].buffer.data_ptr()
     add(gradients, 0, [1])

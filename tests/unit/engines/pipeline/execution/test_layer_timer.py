@@ -24,31 +24,31 @@ def forward(
     timer: LayerTimer, clock: SetClock, seconds: dict[int, float], loss: float = 0.0, work: float = 2
 ) -> torch.Tensor:
     """A pass through layers that take so long; returns what came out of the first of them."""
-    began, looks = timer.now(), timer.should_time_layers(min(seconds))
+    began, times_layers = timer.now(), timer.should_time_layers(min(seconds))
     first = torch.ones(3, requires_grad=True) * 2
     for layer, each in seconds.items():
         clock.now += each
-        if looks:
+        if times_layers:
             timer.note_layer(layer, first if layer == min(seconds) else None)
     clock.now += loss
     timer.note_pass(FORWARD, min(seconds), max(seconds) + 1, began, work)
     return first
 
 
-def told(timer: LayerTimer, held: tuple[int, ...], width: int = 4) -> list[list[int]]:
+def reported(timer: LayerTimer, held: tuple[int, ...], width: int = 4) -> list[list[int]]:
     row = timer.report_layers(held, [1.0, 1.0, 1.0, 3.0], width)
     assert len(row) == width * LAYER_WORDS
     return [row[i : i + LAYER_WORDS] for i in range(0, len(row), LAYER_WORDS)]
 
 
-def test_a_segment_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(timer: LayerTimer, clock: SetClock):
+def test_a_segments_time_is_split_by_layer_and_the_loss_counts_for_the_last(timer: LayerTimer, clock: SetClock):
     forward(timer, clock, {2: 1.0, 3: 2.0}, loss=0.5)
     forward(timer, clock, {2: 1.0, 3: 2.0}, loss=0.5)
     timer.commit()
-    rows = told(timer, (2, 3))
+    rows = reported(timer, (2, 3))
     assert rows[:2] == [[2_000_000_000, 0, 0, 4], [5_000_000_000, 0, 0, 4]]
     assert rows[2:] == [[0] * LAYER_WORDS] * 2
-    assert told(timer, (2, 3)) == [[0] * LAYER_WORDS] * 4, "each is told once"
+    assert reported(timer, (2, 3)) == [[0] * LAYER_WORDS] * 4, "each is told once"
 
 
 def test_all_layers_of_a_segment_share_the_sleep_of_a_simulated_clock(timer: LayerTimer, clock: SetClock):
@@ -59,7 +59,7 @@ def test_all_layers_of_a_segment_share_the_sleep_of_a_simulated_clock(timer: Lay
     clock.now += 3.0
     timer.note_pass(FORWARD, 2, 4, 0.0, 2)
     timer.commit()
-    assert [row[FORWARD] for row in told(timer, (2, 3))] == [2_000_000_000, 4_000_000_000, 0, 0]
+    assert [row[FORWARD] for row in reported(timer, (2, 3))] == [2_000_000_000, 4_000_000_000, 0, 0]
 
 
 def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(timer: LayerTimer, clock: SetClock):
@@ -71,18 +71,16 @@ def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(timer: La
     clock.now += 1.0  # and layer 0
     timer.note_pass(INPUT, 0, 2, began, 2)
     timer.commit()
-    assert [row[INPUT] for row in told(timer, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
+    assert [row[INPUT] for row in reported(timer, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
-def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_to_cost(
-    timer: LayerTimer, clock: SetClock
-):
+def test_untimed_layers_share_a_pass_by_their_estimated_costs(timer: LayerTimer, clock: SetClock):
     forward(timer, clock, {2: 1.0, 3: 1.0})
     began = timer.now()
     clock.now += 4.0
     timer.note_pass(WEIGHTS, 2, 4, began, 2)
     timer.commit()
-    assert [row[WEIGHTS] for row in told(timer, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
+    assert [row[WEIGHTS] for row in reported(timer, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
 def test_what_an_interrupted_attempt_took_does_not_count(timer: LayerTimer, clock: SetClock):
@@ -90,14 +88,14 @@ def test_what_an_interrupted_attempt_took_does_not_count(timer: LayerTimer, cloc
     timer.begin(is_whole_step=False)
     forward(timer, clock, {0: 1.0})
     timer.commit()
-    assert told(timer, (0,)) == [[0] * LAYER_WORDS] * 4
+    assert reported(timer, (0,)) == [[0] * LAYER_WORDS] * 4
     timer.begin(is_whole_step=True)
     forward(timer, clock, {0: 2.0}, work=7)
     timer.commit()
-    assert told(timer, (0,))[0] == [2_000_000_000, 0, 0, 7]
+    assert reported(timer, (0,))[0] == [2_000_000_000, 0, 0, 7]
 
 
-def test_only_the_first_pass_of_a_segment_is_looked_at(timer: LayerTimer, clock: SetClock):
+def test_only_the_first_pass_of_a_segment_is_timed_by_layer(timer: LayerTimer, clock: SetClock):
     assert timer.should_time_layers(0)
     forward(timer, clock, {0: 1.0})
     assert not timer.should_time_layers(0)

@@ -143,7 +143,7 @@ def test_gradients_of_the_uses_of_a_weight_add_up_to_the_whole():
     assert torch.equal(modules[1].mix.weight.grad, whole.get_parameter("stack.1.mix.weight").grad)
 
 
-def test_listed_modules_are_copied_with_their_values_and_stay_as_they_are():
+def test_the_scripts_modules_are_copied_with_their_values_and_stay_unchanged():
     net = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 3)).eval()
     layers = Layers(net, seed=1, loss=loss_sum)
     built = layers.build(0)
@@ -315,7 +315,7 @@ def test_what_cannot_be_trained_layer_by_layer_is_refused(model, reason):
     assert caught.value.key == "model"
 
 
-def test_tables_that_layers_look_up_alike_may_be_limited():
+def test_a_shared_embedding_may_have_one_max_norm():
     first, second = nn.Embedding(4, 2, max_norm=1.0), nn.Embedding(4, 2, max_norm=1.0)
     second.weight = first.weight
     assert Layers(With(first, second), seed=1).norm_limits == {0: NormLimit(1.0, 2.0)}

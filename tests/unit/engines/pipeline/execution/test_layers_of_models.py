@@ -77,7 +77,7 @@ def test_layers_apart_compute_what_the_whole_does(config):
 
 
 @pytest.mark.parametrize("bf16", [False, True])
-def test_layer_by_layer_with_weights_put_off(config, bf16):
+def test_layer_by_layer_with_deferred_weight_gradients(config, bf16):
     """As a pipeline does it: each layer's backward alone, activations cut off between, weight gradients last."""
     layers, (inputs, targets) = layers_of(config), batch(config)
     modules, plain = built(layers), built(layers)

@@ -93,7 +93,7 @@ def test_every_message_has_two_ends_and_a_tag_of_its_own(job: tuple[Config, View
 
 @settings(max_examples=150, deadline=None)
 @given(jobs(), st.data())
-def test_what_is_wanted_is_computed_and_what_is_kept_is_let_go(job: tuple[Config, View, Profile], data: st.DataObject):
+def test_only_missing_gradients_are_computed(job: tuple[Config, View, Profile], data: st.DataObject):
     config, view, profile = job
     plan, parallel = make_plan(config, None, view, profile), config.parallelism
     layers = st.lists(st.integers(0, profile.num_layers - 1), unique=True, min_size=1)

@@ -165,7 +165,7 @@ def test_an_error_of_the_layer_itself_comes_through():
         layers.build_uninitialised(0)
 
 
-def test_listed_modules_have_their_own_values():
+def test_the_scripts_modules_keep_their_values():
     net = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 3))
     layers = Layers(net, seed=1, loss=lambda output, targets: output.sum())
     assert torch.equal(layers.build_uninitialised(0).weight, net[0].weight)

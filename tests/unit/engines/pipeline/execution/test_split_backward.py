@@ -1,4 +1,4 @@
-"""Putting weight gradients off changes no bit of them."""
+"""Deferring weight gradients changes no bit of them."""
 
 import pytest
 import torch
@@ -58,7 +58,7 @@ def model() -> Net:
 
 
 @pytest.mark.parametrize("autocast", [False, True])
-def test_later_is_the_same_as_at_once(model: Net, autocast: bool):
+def test_deferred_weight_gradients_equal_immediate_ones(model: Net, autocast: bool):
     split_linears(model)
     at_once = gradients(model, put_off=False, autocast=autocast)
     later = gradients(model, put_off=True, autocast=autocast)
@@ -69,7 +69,7 @@ def test_later_is_the_same_as_at_once(model: Net, autocast: bool):
 
 
 @pytest.mark.parametrize("autocast", [False, True])
-def test_what_is_not_put_off_is_the_same(model: Net, autocast: bool):
+def test_gradients_that_are_not_deferred_are_the_same(model: Net, autocast: bool):
     split_linears(model)
     later = gradients(model, put_off=True, autocast=autocast)
     x = torch.randn(3, 7, 12, generator=torch.Generator().manual_seed(2)).requires_grad_()

@@ -141,7 +141,7 @@ def test_what_goes_from_segment_to_segment_are_tuples_of_any_dtypes():
     assert stage.backward_input(1, 0, 0, 2, (gradient,)) == ()
 
 
-def test_what_a_step_leaves_under_way_is_forgotten():
+def test_unfinished_passes_of_a_step_are_dropped():
     stage = whole_stage()
     stage.forward(1, 3, 0, LAYERS, (), (), ALL)
     stage.drop_passes()
@@ -197,7 +197,7 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
     assert stage.gradients.summed_layers == {0: {0, 1, 2}, 1: {1, 2, 3}}
 
 
-def test_holding_what_is_held_changes_nothing_but_what_is_under_way():
+def test_holding_the_same_layers_only_drops_unfinished_passes():
     stage = whole_stage()
     stage.forward(1, 0, 0, LAYERS, (), (), ALL)
     weights, sums = stage.weights, stage.gradients.sums
@@ -280,7 +280,7 @@ def test_a_gradient_that_is_not_finite_names_parameter_micro_batch_and_value(fac
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_what_is_added_at_once_is_what_was_put_off(dtype):
+def test_immediate_and_deferred_gradients_give_the_same_sums(dtype):
     stages = [whole_stage(layers_of(), dtype=dtype) for _ in range(2)]
     missing = ((0, 1), (2, LAYERS))
     for stage, at_once in zip(stages, (False, True), strict=True):
@@ -402,7 +402,7 @@ def test_what_cannot_travel_from_layer_to_layer_is_refused():
         stage.forward(1, 0, 0, 2, (), (), ((0, 2),))
 
 
-def test_the_first_layer_may_take_names_and_the_last_may_give_some():
+def test_the_first_layer_may_take_a_dict_and_the_last_may_return_one():
     class Named(Rows):
         def batch(self, ids):
             tokens, targets = super().batch(ids)

@@ -36,8 +36,8 @@ def sent_by(op: Operation, member: int) -> Transfer | None:
     return Transfer(sender=member, receiver=receiver, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I")
 
 
-def own_transfers(local_schedule: LocalSchedule, member: int) -> list[Transfer]:
-    return [transfer for transfer in local_schedule.transfers if member in (transfer.sender, transfer.receiver)]
+def own_transfers(own: LocalSchedule, member: int) -> list[Transfer]:
+    return [transfer for transfer in own.transfers if member in (transfer.sender, transfer.receiver)]
 
 
 def is_finished(lists: Sequence[Sequence[Operation]], orders: Sequence[Sequence[Transfer]], *, is_eager: bool) -> bool:
@@ -83,9 +83,9 @@ def test_no_timetable_deadlocks_if_sends_block(job: tuple[Config, View, Profile]
     missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
     members = range(len(plan.worker_ids))
     for tasks in plan.tasks, remaining_tasks(plan, missing, profile.costs), (data.draw(st.sampled_from(plan.tasks)),):
-        agendas = [LocalSchedule(plan, tasks, member, config.parallelism, profile.costs) for member in members]
-        lists = [local_schedule.operations for local_schedule in agendas]
-        orders = [*map(own_transfers, agendas, members)]
+        schedules = [LocalSchedule(plan, tasks, member, config.parallelism, profile.costs) for member in members]
+        lists = [own.operations for own in schedules]
+        orders = [*map(own_transfers, schedules, members)]
         for member, ops, order in zip(members, lists, orders, strict=True):
             ends = [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
             assert sorted(order, key=repr) == sorted(ends, key=repr)
@@ -99,13 +99,8 @@ def test_a_plan_names_the_routes_of_all_its_transfers(job: tuple[Config, View, P
     config, view, profile = job
     plan = make_plan(config, None, view, profile)
     members = range(len(plan.worker_ids))
-    agendas = [LocalSchedule(plan, plan.tasks, member, config.parallelism, profile.costs) for member in members]
-    used = {
-        (one.sender, one.receiver)
-        for local_schedule in agendas
-        for one in local_schedule.transfers
-        if not one.is_gradient
-    }
+    schedules = [LocalSchedule(plan, plan.tasks, member, config.parallelism, profile.costs) for member in members]
+    used = {(one.sender, one.receiver) for own in schedules for one in own.transfers if not one.is_gradient}
     assert plan.routes() == used
     assert plan.has_transfers == bool(used)
 
@@ -118,7 +113,7 @@ def agendas_of_two_stages(costs: tuple[float, float], speeds: tuple[float, ...] 
 
 def test_members_that_post_in_the_order_of_their_own_operations_would_deadlock():
     """One sends its second activation, while the other sends its first gradient."""
-    lists = [local_schedule.operations for local_schedule in agendas_of_two_stages((1.0, 1.0))]
+    lists = [own.operations for own in agendas_of_two_stages((1.0, 1.0))]
     orders = [
         [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
         for member, ops in enumerate(lists)
@@ -128,8 +123,8 @@ def test_members_that_post_in_the_order_of_their_own_operations_would_deadlock()
 
 def test_no_result_waits_for_one_that_began_earlier_and_takes_longer():
     """The first stage's second forward begins before the first backward of the second stage, and ends after it."""
-    for agendas in agendas_of_two_stages((9.0, 1.0)), agendas_of_two_stages((1.0, 1.0), speeds=(1 / 9, 1.0)):
-        names = [("gradient" if one.is_gradient else "activation", one.micro_batch) for one in agendas[0].transfers]
+    for schedules in agendas_of_two_stages((9.0, 1.0)), agendas_of_two_stages((1.0, 1.0), speeds=(1 / 9, 1.0)):
+        names = [("gradient" if one.is_gradient else "activation", one.micro_batch) for one in schedules[0].transfers]
         assert (("gradient", 0), ("activation", 1)) in pairwise(names)
 
 

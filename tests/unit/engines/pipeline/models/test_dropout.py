@@ -46,7 +46,7 @@ def test_identity_without_rate_in_evaluation_and_without_a_source():
     assert dropout(0.5)(x) is x
 
 
-def test_connect_reaches_every_dropout():
+def test_set_streams_reaches_every_dropout():
     model, source = torch.nn.Sequential(dropout(), torch.nn.Sequential(dropout())), Recorded()
     set_streams(model, source)
     model(torch.ones(1, 2))

@@ -58,7 +58,7 @@ def after(agreed: AgreedCosts, count: int, rng: random.Random, slow: dict[str, f
 
 @settings(max_examples=25, deadline=None)
 @given(st.integers(0, 10**6), st.floats(0, 0.15))
-def test_uneven_lengths_and_noise_are_no_news(seed: int, noise: float):
+def test_uneven_lengths_and_noise_make_no_straggler(seed: int, noise: float):
     agreed = fresh()
     for _ in range(12):
         agreed = after(agreed, 1, random.Random(seed), {}, noise=noise)
@@ -67,7 +67,7 @@ def test_uneven_lengths_and_noise_are_no_news(seed: int, noise: float):
 
 @settings(max_examples=25, deadline=None)
 @given(st.integers(0, 10**6), st.floats(2.0, 30.0))
-def test_one_odd_report_is_no_news(seed: int, factor: float):
+def test_one_outlier_makes_no_straggler(seed: int, factor: float):
     rng = random.Random(seed)
     agreed = after(fresh(), 3, rng, {})
     agreed = after(agreed, RULES.steps - 1, rng, {"w1": factor})
@@ -75,7 +75,7 @@ def test_one_odd_report_is_no_news(seed: int, factor: float):
     assert have_slowdowns_changed(after(agreed, 1, rng, {"w1": factor}))
 
 
-def test_news_is_told_once_and_again_when_it_is_over():
+def test_a_straggler_is_reported_once_and_again_when_it_recovers():
     rng = random.Random(1)
     agreed = after(after(fresh(), 3, rng, {}), 3, rng, {"w1": 2.1})
     assert slowdowns(agreed) == {"w1": pytest.approx(2.1, abs=0.25)}
@@ -94,7 +94,7 @@ def test_a_slow_member_without_work_is_tried_again():
     assert slowdowns(agreed)["w1"] < 2
 
 
-def test_whoever_has_had_the_same_reports_knows_the_same_and_can_tell():
+def test_the_same_reports_give_the_same_cost_model_and_version():
     one, other = (after(fresh(), 5, random.Random(3), {"w2": 3.0}) for _ in range(2))
     assert one == other
     assert one.token == other.token

@@ -77,7 +77,7 @@ def test_a_slow_member_is_found_within_a_few_steps_and_cleared_again(alone: bool
     assert slowdowns(after(1, agreed, rng, {}, alone=alone)) == {}
 
 
-def test_one_odd_step_is_none():
+def test_one_slow_step_makes_no_straggler():
     rng = random.Random(4)
     agreed = after(3, FRESH, rng, {})
     for _ in range(6):
@@ -98,7 +98,7 @@ def test_a_member_is_as_slow_as_all_its_time_however_that_is_shared_among_layers
     assert slowdowns(agreed) == pytest.approx({"w2": 3.0})
 
 
-def test_who_had_nothing_to_do_is_judged_by_what_it_does_then():
+def test_an_idle_member_is_judged_by_its_later_work():
     rng = random.Random(5)
     agreed = after(RULES.steps, after(3, FRESH, rng, {}), rng, {"w3": 8.0})
     for _ in range(5):
@@ -141,7 +141,7 @@ def test_one_slow_link_and_one_odd_message_are_not_what_messages_take():
     assert message_s(agreed) == pytest.approx(0.002)
 
 
-def test_who_is_slow_from_the_first_step_is_found_too():
+def test_a_member_that_is_slow_from_the_first_step_is_found_too():
     assert slowdowns(after(3, FRESH, random.Random(10), {"w2": 1.6})) == pytest.approx({"w2": 1.6}, rel=0.1)
 
 
@@ -176,7 +176,7 @@ def test_times_count_as_measured_until_they_reach_the_threshold():
     for times, learned in [(1.25, 1.25), (AT_ONCE.slow, 1.0)]:
         patient = replace(AT_ONCE, steps=3)
         agreed = add_reports(FRESH, 1, [timed("w0", 1), timed("w1", times)], patient)
-        assert agreed.times_per_micro_batch["F0"] == (1.0, learned)
+        assert agreed.paces["F0"] == (1.0, learned)
 
 
 def test_a_member_with_more_work_on_other_layers_is_not_slow():

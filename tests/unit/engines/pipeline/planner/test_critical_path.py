@@ -44,7 +44,7 @@ def test_with_messages_a_step_takes_what_the_simulator_says(job, message):
     assert ends([1.0] * len(view.members)) == pytest.approx(simulated)
 
 
-def test_only_who_is_on_the_longest_path_delays_the_step():
+def test_only_members_on_the_critical_path_delay_the_step():
     plan = plan_of(range(4), [1.0, 1.0, 2.0], 8, stages=2)
     table = make_timetable(plan.tasks, plan.stages, [1.0, 1.0, 2.0], Schedule.SPLIT, 4)
     ends = step_time_function(table, plan.tasks, [1.0, 1.0, 2.0])

@@ -101,7 +101,7 @@ def test_a_clipped_request_settles_and_the_others_adapt(loads_s, range_mhz, prof
     assert clocks.step_s == max(times(clocks))
 
 
-def test_who_binds_is_raised_and_who_waits_lowered():
+def test_the_bottleneck_is_raised_and_waiting_members_are_lowered():
     clocks = choose([1.0, 1.0, 1.25, 1.0], RANGE, DEVICE, boost=1.1)
     assert clocks.mhz == (860, 860, 1100, 860)
     assert clocks.step_s < clocks.before[0]
@@ -114,7 +114,7 @@ def test_what_is_balanced_stays():
     assert clocks.reason == "all stay at 1000 MHz"
 
 
-def test_nobody_is_raised_further_than_even_shares_would_carry():
+def test_no_clock_is_raised_beyond_the_time_of_a_balanced_plan():
     clocks = choose([1.0, 1.05], RANGE, DEVICE, boost=1.2)
     assert clocks.step_s == pytest.approx(1.025, rel=0.01)
     assert clocks.mhz[1] < 1200

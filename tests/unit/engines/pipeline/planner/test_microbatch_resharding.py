@@ -23,12 +23,8 @@ def test_exactly_what_is_missing_is_computed_again(job, data: st.DataObject) -> 
     assert found == {micro_batch: sorted(layers) for micro_batch, layers in missing.items() if layers}
     assert list(found) == sorted(found)
     for task in tasks:
-        assert [k for segment in task.segments for k in range(segment.start, segment.stop)] == list(
-            range(profile.num_layers)
-        )
-        assert all(
-            set(range(segment.start, segment.stop)) <= set(plan.layers[segment.member]) for segment in task.segments
-        )
+        assert [k for s in task.segments for k in range(s.start, s.stop)] == list(range(profile.num_layers))
+        assert all(set(range(s.start, s.stop)) <= set(plan.layers[s.member]) for s in task.segments)
         assert all(first.member != second.member for first, second in pairwise(task.segments))
         assert all(a < b for a, b in task.missing)
         assert all(first[1] < second[0] for first, second in pairwise(task.missing))
@@ -45,7 +41,7 @@ def test_a_step_of_which_everything_is_missing_is_the_planned_one(job) -> None:
 def test_what_is_missing_is_shared_evenly_whoever_had_it_before() -> None:
     plan = plan_of(range(4), [1.0] * 4, 12, stages=2)
     tasks = remaining_tasks(plan, dict.fromkeys([0, 2, 4, 6], range(4)), [1.0] * 4)
-    assert [[segment.member for segment in task.segments] for task in tasks] == [[0, 1], [2, 3], [0, 1], [2, 3]]
+    assert [[s.member for s in task.segments] for task in tasks] == [[0, 1], [2, 3], [0, 1], [2, 3]]
 
 
 def test_little_that_is_missing_counts_little() -> None:
@@ -60,7 +56,7 @@ def test_what_no_plan_contains_cannot_be_missing(missing: dict) -> None:
         remaining_tasks(plan_of(range(2), [1.0] * 4, 4), missing, [1.0] * 4)
 
 
-def test_a_segment_costs_what_is_wanted_of_it() -> None:
+def test_a_segment_costs_only_the_passes_that_are_needed() -> None:
     total = [0.0, 1.0, 3.0, 6.0, 10.0]
     assert pass_costs(0, 2, ((0, 4),), total) == (3, 3, 3)
     assert pass_costs(0, 2, ((2, 3),), total) == (3, 0, 0)

@@ -17,9 +17,7 @@ MANY = settings(max_examples=200, deadline=None)
 
 
 def computed(tasks: tuple[Task, ...]) -> list[tuple[int, int]]:
-    return [
-        (task.micro_batch, i) for task in tasks for segment in task.segments for i in range(segment.start, segment.stop)
-    ]
+    return [(task.micro_batch, i) for task in tasks for s in task.segments for i in range(s.start, s.stop)]
 
 
 @MANY
@@ -30,7 +28,7 @@ def test_every_layer_of_every_micro_batch_is_computed_once(job):
     assert computed(plan.tasks) == [(i, k) for i in range(config.micro_batches) for k in range(profile.num_layers)]
     for task in plan.tasks:
         assert task.missing == ((0, profile.num_layers),)
-        assert all(segment.start < segment.stop for segment in task.segments)
+        assert all(s.start < s.stop for s in task.segments)
         assert all(first.member != second.member for first, second in pairwise(task.segments))
 
 
@@ -48,7 +46,7 @@ def test_members_hold_what_their_stage_computes_in_their_team(job):
     assert sorted(place) == list(range(len(plan.worker_ids)))
     of_place = {}
     for task in plan.tasks:
-        assert len({place[segment.member][0] for segment in task.segments}) == 1
+        assert len({place[s.member][0] for s in task.segments}) == 1
         for segment in task.segments:
             of_place.setdefault(place[segment.member], set()).update(range(segment.start, segment.stop))
     for member, layers in enumerate(plan.layers):
@@ -106,9 +104,7 @@ def test_micro_batches_are_those_of_the_segments(job):
     config, view, profile = job
     plan = make_plan(config, None, view, profile)
     for member, ids in enumerate(plan.micro_batches):
-        assert ids == tuple(
-            t.micro_batch for t in plan.tasks if any(segment.member == member for segment in t.segments)
-        )
+        assert ids == tuple(t.micro_batch for t in plan.tasks if any(s.member == member for s in t.segments))
 
 
 @MANY
@@ -140,10 +136,7 @@ def test_layers_in_fractions_and_other_teams_never_make_a_step_longer(job):
 def test_a_lone_survivor_does_everything(rank: int, fluid: bool):
     plan = plan_of([rank], [1.0] * 9, stages=3, virtual_stages=2, fluid=fluid)
     assert plan.layers == (tuple(range(9)),)
-    assert all(
-        [(segment.member, segment.start, segment.stop) for segment in task.segments] == [(0, 0, 9)]
-        for task in plan.tasks
-    )
+    assert all([(s.member, s.start, s.stop) for s in task.segments] == [(0, 0, 9)] for task in plan.tasks)
     assert [(bucket.units, bucket.members) for bucket in plan.buckets] == [(tuple(range(9)), (0,))]
 
 
@@ -175,13 +168,13 @@ def test_a_micro_batch_stays_in_one_replica_of_a_full_grid():
     plan = plan_of(range(12), [1.0] * 8, 8, stages=4)
     for task in plan.tasks:
         replica = task.micro_batch % 3
-        assert [segment.member for segment in task.segments] == [4 * replica + stage for stage in range(4)]
+        assert [s.member for s in task.segments] == [4 * replica + stage for stage in range(4)]
 
 
 def test_a_stage_keeps_a_micro_batch_in_all_its_chunks():
     plan = plan_of([0, 1, 2, 3, 4], [1.0] * 9, 8, stages=2, virtual_stages=3)
     for task in plan.tasks:
-        assert len({segment.member for segment in task.segments}) == 2
+        assert len({s.member for s in task.segments}) == 2
         assert len(task.segments) == 6
 
 

@@ -93,7 +93,7 @@ def test_what_is_left_of_a_step_runs_alike_with_and_without_the_compiled_simulat
     assert step_time_function(table, tasks, profile.costs)([1.0] * len(view.members)) == table.finish
     total = [sum(profile.costs[:bound]) for bound in range(len(layers) + 1)]
     for member, busy in enumerate(table.busy):
-        segments = [(segment, task.missing) for task in tasks for segment in task.segments if segment.member == member]
+        segments = [(s, task.missing) for task in tasks for s in task.segments if s.member == member]
         assert busy == sum(sum(pass_costs(segment.start, segment.stop, ranges, total)) for segment, ranges in segments)
         of_team = plan_timetable(plan, tasks, profile.costs, parallel.schedule, parallel.virtual_stages, member)
         assert of_team.ops[member] == table.ops[member]
@@ -205,6 +205,6 @@ def test_a_layer_of_a_single_tick_is_computed_backward_too():
     assert len(PipelineSimulation(segments, 2, rules).run()[1]) == 3 * 4
 
 
-def test_segments_are_early_only_in_a_group_that_has_a_later_round():
+def test_only_a_group_with_a_later_round_has_warmup_segments():
     tasks = route([(0, 1, 2, 3, 4)] * 2 + [(0, 2, 4, 4, 4)] * 2, [(0,), (1,)], [1.0] * 4)
     assert segments_of(tasks, [(0,), (1,)], [0, 1], [1] * 4, 2)[1] == {(0, 0): 2, (1, 0): 2}

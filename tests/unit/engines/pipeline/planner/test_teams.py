@@ -57,7 +57,7 @@ def test_a_replica_works_alone_if_it_can_and_else_with_the_one_that_suits_it_bes
 
 
 @pytest.mark.parametrize(("stages", "size"), [(3, 8), (4, 8)])
-def test_lending_makes_whole_or_equal_replicas_and_moves_as_few_members_as_it_can(stages, size, monkeypatch):
+def test_regrouping_makes_complete_or_equal_replicas_and_moves_few_members(stages, size, monkeypatch):
     monkeypatch.setattr(microbatch_resharding, "OVERLOAD_MAX", stages)
     for ranks in remains_of_grid(size)[::3]:
         whole, equal = regrouped_teams(ranks, stages)
@@ -81,20 +81,18 @@ def test_lending_makes_whole_or_equal_replicas_and_moves_as_few_members_as_it_ca
         ([0, 3, 5, 7], ((0,), (2,), (3,), (1,))),
     ],
 )
-def test_a_lent_member_keeps_its_stage_if_that_is_free(ranks, team):
+def test_a_moved_member_keeps_its_stage_if_that_is_free(ranks, team):
     assert regrouped_teams(ranks, 4)[0] == (team,)
 
 
 @pytest.mark.parametrize("paces", [(1.0, 1.0), (1.0, 1.5, 4.0), (0.5, 0.25, 0.25), (3.0, 1.0)])
-def test_no_other_shares_of_teams_end_earlier(times_per_micro_batch):
+def test_no_other_shares_of_teams_end_earlier(paces):
     def end(shares):
-        return max(
-            share * micro_batch_time for share, micro_batch_time in zip(shares, times_per_micro_batch, strict=True)
-        )
+        return max(share * pace for share, pace in zip(shares, paces, strict=True))
 
     for count in range(8):
-        shares = microbatch_resharding.team_shares(count, times_per_micro_batch)
-        every = [other for other in product(range(count + 1), repeat=len(times_per_micro_batch)) if sum(other) == count]
+        shares = microbatch_resharding.team_shares(count, paces)
+        every = [other for other in product(range(count + 1), repeat=len(paces)) if sum(other) == count]
         assert shares in every
         assert end(shares) == min(map(end, every))
         ids = microbatch_resharding.micro_batches_by_team(shares)
@@ -113,10 +111,10 @@ def test_a_micro_batch_goes_to_the_member_that_is_done_with_it_first():
     cuts = [(0, 1, 2, 3), (0, 2, 3, 3), (0, 1, 1, 3), (0, 3, 3, 3)] * 4
     loads = dict.fromkeys((3, 0, 1, 4), 0.0)
     for task in route(cuts, [range(5), (5,)], costs, [*speeds, 1.0]):
-        segments = [segment for segment in task.segments if segment.member != 5]
-        work = 3 * sum(sum(costs[segment.start : segment.stop]) for segment in segments)
+        segments = [s for s in task.segments if s.member != 5]
+        work = 3 * sum(sum(costs[s.start : s.stop]) for s in segments)
         first = min(loads, key=lambda member: loads[member] + work / speeds[member])
-        assert {segment.member for segment in segments} == {first}
+        assert {s.member for s in segments} == {first}
         loads[first] += work / speeds[first]
 
 
@@ -125,7 +123,7 @@ def test_empty_chunks_are_skipped_and_neighbours_on_one_stage_are_one_segment():
     assert microbatch_resharding.path_through((0, 0, 2, 2, 5), 2) == ((1, 0, 5),)
 
 
-def test_what_is_missing_is_weighed_by_costs_and_speeds():
+def test_missing_work_is_assigned_by_costs_and_speeds():
     plan = plan_of(range(2), [1.0, 1.0], 4)
     missing = {0: [0, 1], 1: [1], 2: [], 3: [1]}
 
@@ -196,13 +194,13 @@ def test_the_larger_cuts_of_a_fraction_are_spread_over_the_step():
     assert fluid_cuts([1.0] * 2, [1, 1, 2], 4) == ((0, 1, 1, 2), (0, 0, 1, 2)) * 2
 
 
-def test_what_is_missing_is_dealt_to_teams_by_all_the_work_that_it_needs():
+def test_missing_work_is_assigned_to_teams_by_the_cost_of_all_its_passes():
     plan = plan_of(range(4), [1.0, 1.0], 4, stages=2, fluid=True)
     tasks = remaining_tasks(plan, {0: [0, 1], 1: [1], 2: [1], 3: [1]}, [8.0, 1.0])
     assert [plan.team_of()[task.segments[0].member] for task in tasks] == [0, 1, 1, 1]
 
 
-def test_workers_are_lent_also_in_steps_too_large_to_simulate_all_of_them_as_one_team(monkeypatch):
+def test_workers_are_regrouped_also_in_steps_too_large_to_simulate_as_one_team(monkeypatch):
     """Of six workers in four stages, only two teams of three are an alternative to one team."""
     arguments = (range(6), [1.0] * 12, 8)
     assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]

@@ -96,9 +96,7 @@ def caps_of(stages, tasks: list[Task], virtual_stages: int) -> dict[int, tuple[i
     """By member, how many segments may wait for their `I` and be held: what a full grid needs, to its scale."""
     live = [members for members in stages if members]
     largest = max(map(len, live))
-    counts = Counter(
-        (segment.member, i // (len(live) * largest)) for i, task in enumerate(tasks) for segment in task.segments
-    )
+    counts = Counter((s.member, i // (len(live) * largest)) for i, task in enumerate(tasks) for s in task.segments)
     caps = {}
     for stage, members in enumerate(live):
         limits = [len(live) - stage, len(live)]
@@ -236,7 +234,7 @@ def test_only_results_that_go_to_another_member_take_the_time_of_a_message():
     assert plan_timetable(plan, plan.tasks, [0.125] * 2, Schedule.GPIPE) == found
 
 
-def test_without_further_word_there_are_no_virtual_stages():
+def test_there_are_no_virtual_stages_by_default():
     plan, costs = plan_of(range(3), [1.0] * 3, 6, stages=3), [1.0] * 3
     expected = table(plan, Schedule.ONE_F_ONE_B)
     assert plan_timetable(plan, plan.tasks, costs, Schedule.ONE_F_ONE_B) == expected
