@@ -48,13 +48,13 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
     backends = {
         member: collective_backend.CollectiveBackend(Collectives.NCCL, communicator, Recorder()) for member in named
     }
-    with ThreadPoolExecutor(4) as snapshots:
+    with ThreadPoolExecutor(4) as pool:
         for expected in (["ab", "ab", "cd", "cd"], ["ac", "ac", "bd", "bd"], ["abcd"] * 4):
-            assert [*snapshots.map(prepare, named)] == [False] * 4
+            assert [*pool.map(prepare, named)] == [False] * 4
             assert sorted("".join(group.members) for group in begun if not group.state) == expected
             for group in begun:
                 group.state = begin.READY
-        assert [*snapshots.map(prepare, named)] == [True] * 4
+        assert [*pool.map(prepare, named)] == [True] * 4
 
 
 def test_two_nodes_connect_the_owners_and_holders_of_snapshots():
