@@ -1,6 +1,6 @@
-"""Lets a thread beside the main one read the tensors of all workers on a host: only the main thread may use links.
+"""Lets a background thread read the tensors of all workers on a host: only the main thread may use their sockets.
 
-In place of signals, each worker counts rounds on a board in its memory, which the others read.
+In place of messages, each worker counts its barriers in its own memory, which the others read.
 """
 
 import threading
@@ -18,30 +18,33 @@ from elaswave.errors import PeerLost
 if TYPE_CHECKING:
     from elaswave.communicator.group import Group
 
-PAUSE_MIN_S = 5e-5  # before a board is read again; it doubles each time
+PAUSE_MIN_S = 5e-5  # before the counters are read again; it doubles each time
 PAUSE_MAX_S = 1e-3
 
 
 class BackgroundReader:
-    """Reads the memory of a group's members, until the groups of its mesh are edited.
+    """Reads the memory of a group's members, until the groups of its communicator are edited.
 
-    `board` is this worker's: the count of its rounds, then the number that it has passed in the last even round, and in
-    the last odd one. `boards` has the address of each member's board.
+    `counters` are this worker's: the count of its barriers, then the number that it has passed in the last even one,
+    and in the last odd one. `counter_addresses` tell where each member has its own.
     """
 
-    def __init__(self, group: "Group", board: torch.Tensor, boards: Sequence[int]) -> None:
+    def __init__(self, group: "Group", counters: torch.Tensor, counter_addresses: Sequence[int]) -> None:
+        """Keep access to each peer's memory, and the address of its barrier counters there."""
         self.rank = group.rank
         self.size = group.size
         self._group = group
-        self._mesh_edit_count = group.mesh.edit_count
-        self._board = board.numpy()
-        links = {rank: group.mesh.links.get(group.members[rank]) for rank in group.peer_ranks}
-        self._peers = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
+        self._communicator_edit_count = group.communicator.edit_count
+        self._counters = counters.numpy()
+        links = {rank: group.communicator.links.get(group.members[rank]) for rank in group.peer_ranks}
+        self._peers = {
+            rank: (counter_addresses[rank], None if link is None else link.memory) for rank, link in links.items()
+        }
         self._never_set = threading.Event()  # only used to sleep
 
     def serves(self, group: "Group") -> bool:
-        """Return whether this reader belongs to the group, and the mesh has not been edited since."""
-        return group is self._group and group.mesh.edit_count == self._mesh_edit_count
+        """Return whether this reader belongs to the group, and the communicator has not been edited since."""
+        return group is self._group and group.communicator.edit_count == self._communicator_edit_count
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:
@@ -62,28 +65,30 @@ class BackgroundReader:
 
         It polls the counters in the members' memory, as this thread may send no messages.
         """
-        # A board is [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
+        # The counters are [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
         # enough, as no member gets more than one round ahead.
-        count = int(self._board[0]) + 1
-        self._board[1 + count % 2] = number
-        self._board[0] = count  # written last, as it lets the others go on
+        count = int(self._counters[0]) + 1
+        self._counters[1 + count % 2] = number
+        self._counters[0] = count  # written last, as it lets the others go on
         numbers = []
         for rank in range(self.size):
-            board = self._board if rank == self.rank else np.zeros_like(self._board)
+            counters = self._counters if rank == self.rank else np.zeros_like(self._counters)
             pause_s = PAUSE_MIN_S
-            while board[0] < count:
-                self._read_board(rank, board)
-                if board[0] < count:
+            while counters[0] < count:
+                self._read_counters(rank, counters)
+                if counters[0] < count:
                     self._never_set.wait(pause_s)
                     pause_s = min(2 * pause_s, PAUSE_MAX_S)
                     if not self.serves(self._group):
                         raise PeerLost(0)
             if rank != self.rank:
-                self._read_board(rank, board)  # again: the last read may have had the new count, but the old number
-            numbers.append(int(board[1 + count % 2]))
+                self._read_counters(
+                    rank, counters
+                )  # again: the last read may have had the new count, but the old number
+            numbers.append(int(counters[1 + count % 2]))
         return numbers
 
-    def _read_board(self, rank: int, board: np.ndarray) -> None:
-        """Copy a member's barrier counters from its memory into `board`."""
-        board_address, _ = self._peers[rank]
-        self._copy_from_member(rank, [(board_address, address_of(board), board.nbytes)])
+    def _read_counters(self, rank: int, counters: np.ndarray) -> None:
+        """Copy a member's barrier counters from its memory into `counters`."""
+        counters_address, _ = self._peers[rank]
+        self._copy_from_member(rank, [(counters_address, address_of(counters), counters.nbytes)])

@@ -14,12 +14,12 @@ import numpy as np
 import torch
 
 from elaswave.base.device import CPU
-from elaswave.communicator import agreements, collectives, tree
+from elaswave.communicator import collectives, small_collectives, tree
 from elaswave.communicator.inbox import Key, PendingMessage
 from elaswave.communicator.spans import Messages, Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
 
 if TYPE_CHECKING:
-    from elaswave.communicator.dynamic import Mesh
+    from elaswave.communicator.dynamic import Communicator
 
 TAG_MAX = (1 << 31) - 1
 COLLECTIVE_TAG_BIT = 1 << 31
@@ -39,13 +39,13 @@ class Group:
     """Collectives and messages among the members of a group, of which this worker is number `rank` of `size`.
 
     All tensors must be contiguous CPU tensors. Every call raises PeerLost as soon as a newer view arrives, and
-    DeadlineExceeded after the mesh's timeout.
+    DeadlineExceeded after the communicator's timeout.
     """
 
     device = CPU
 
-    def __init__(self, mesh: "Mesh", name: str, epoch: int, spec: GroupSpec) -> None:
-        self.mesh = mesh
+    def __init__(self, communicator: "Communicator", name: str, epoch: int, spec: GroupSpec) -> None:
+        self.communicator = communicator
         self.name = name
         self.id = zlib.crc32(name.encode())
         self.spec = GroupSpec(())
@@ -62,7 +62,7 @@ class Group:
         self.spec = spec
         self.members = spec.members
         members = spec.members
-        self.rank = members.index(self.mesh.worker_id)
+        self.rank = members.index(self.communicator.worker_id)
         self.size = len(members)
         self.peers = members[: self.rank] + members[self.rank + 1 :]
         self.position = tree.position_of(self.rank, self.size)
@@ -86,19 +86,22 @@ class Group:
         self._sequence = (self._sequence + 1) & TAG_MAX
         return COLLECTIVE_TAG_BIT | self._sequence
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> PendingMessage:
         """Begin to send to a member; the tensor must not change until the handle is done.
 
-        Messages of one tag arrive in order. `patient`, the same for all messages of a tag: let other tags pass.
+        Messages of one tag arrive in order. With `low_priority`, which must be the same for all messages of a tag,
+        those of other tags may overtake them.
         """
-        return self.mesh.outbox.start(self.key(dst, self._checked_user_tag(tag)), flat(tensor), patient=patient)
+        return self.communicator.outbox.start(
+            self.key(dst, self._checked_user_tag(tag)), flat(tensor), low_priority=low_priority
+        )
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         """Begin to receive from a member; shape and dtype must be those of the sent tensor."""
-        return self.mesh.inbox.post(self.key(src, self._checked_user_tag(tag)), flat(tensor))
+        return self.communicator.inbox.post(self.key(src, self._checked_user_tag(tag)), flat(tensor))
 
     def poll(self) -> None:
-        self.mesh.poll()
+        self.communicator.poll()
 
     def wait(self, handles: PendingMessage | Sequence[PendingMessage]) -> None:
         collectives.wait(self, [handles] if isinstance(handles, PendingMessage) else handles)
@@ -110,7 +113,7 @@ class Group:
         self.wait(self.irecv(tensor, src, tag))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """Send tensors to some members, and receive from some; in a process group, all members call this.
+        """Run a batch of sends and receives, as `batch_isend_irecv` does; in a process group, all members call this.
 
         Tensors between the same two members arrive in order. Each has the size and dtype of the one that it fills.
         """
@@ -133,9 +136,9 @@ class Group:
         if self.size == 1:
             result[:] = source
         elif self._avoids_full_mesh(len(result)) and not (dtype.is_floating_point or dtype.is_complex):
-            agreements.all_reduce_integers(self, source, result, dtype)
+            small_collectives.all_reduce_integers(self, source, result, dtype)
         elif len(result) <= SMALL_BYTES_MAX or self._avoids_full_mesh(len(result) * self.size):
-            agreements.all_reduce_in_order(self, source, result, dtype)
+            small_collectives.all_reduce_in_order(self, source, result, dtype)
         elif self._reads_in_place(len(result)):
             collectives.all_reduce_in_place(self, source, result, dtype)
         else:
@@ -164,9 +167,10 @@ class Group:
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[collectives.ExposedTensors | None]:
-        """Let all members read each other's tensors in place; yields None when they can't.
+        """Let all members read each other's tensors directly in their memory; yields None when they can't.
 
-        Every member exposes the same number. They must not change until all have left the block, or have called `meet`.
+        Every member exposes the same number. They must not change until all have left the block, or have called the
+        barrier `meet`.
         """
         if self.size > 1 and self._all_can_read():
             table = collectives.packed_table_of(tensors)
@@ -196,13 +200,13 @@ class Group:
         through sockets.
         """
         result = flat(out)
-        cuts = self._checked_byte_spans(x.numel(), x.element_size(), spans, len(result))
+        byte_ranges = self._checked_byte_spans(x.numel(), x.element_size(), spans, len(result))
         if self.size == 1:
-            gather(source, cuts[0], result)
+            gather(source, byte_ranges[0], result)
         elif addresses is not None:
-            collectives.reduce_in_place(self, source, addresses, result, cuts[self.rank], x.dtype)
+            collectives.reduce_in_place(self, source, addresses, result, byte_ranges[self.rank], x.dtype)
         else:
-            collectives.reduce_scatter(self, source, result, cuts, x.dtype)
+            collectives.reduce_scatter(self, source, result, byte_ranges, x.dtype)
 
     def _avoids_full_mesh(self, num_bytes: int) -> bool:
         """Return whether a collective of this size follows the tree, so that a large group needs no further links.
@@ -218,44 +222,46 @@ class Group:
     def _all_can_read(self) -> bool:
         """Return whether all members can read each other's memory; they agree on it once in an epoch."""
         if self._can_read_in_place is None:
-            are_on_one_host = all(map(self.mesh.is_on_this_host, self.peers))  # the same on all members
-            self._can_read_in_place = are_on_one_host and agreements.agree(self, self._can_read_all())
+            are_on_one_host = all(map(self.communicator.is_on_this_host, self.peers))  # the same on all members
+            self._can_read_in_place = are_on_one_host and small_collectives.agree(self, self._can_read_all())
             self._has_full_mesh |= are_on_one_host
         return self._can_read_in_place
 
     def _can_read_all(self) -> bool:
         """Return whether this member can read the memory of all its peers, after waiting for their links."""
-        self.mesh.await_links(self.peers)
-        return all(link is not None and link.memory is not None for link in map(self.mesh.links.get, self.peers))
+        self.communicator.await_links(self.peers)
+        return all(
+            link is not None and link.memory is not None for link in map(self.communicator.links.get, self.peers)
+        )
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         """Collect every member's part, its concatenated `spans` of the flat `out`; see `reduce_scatter`."""
         source = flat(x)
         result = flat(out)
-        cuts = self._checked_byte_spans(out.numel(), out.element_size(), spans, len(source))
+        byte_ranges = self._checked_byte_spans(out.numel(), out.element_size(), spans, len(source))
         if self.size == 1:
-            scatter(source, cuts[0], result)
+            scatter(source, byte_ranges[0], result)
         elif len(result) <= SMALL_BYTES_MAX or self._avoids_full_mesh(len(result)):
-            agreements.all_gather(self, source, result, cuts)
+            small_collectives.all_gather(self, source, result, byte_ranges)
         elif self._reads_in_place(len(result)):
             with collectives.opened_for_reading(self, x.data_ptr()) as addresses:
-                scatter(source, cuts[self.rank], result)
-                collectives.gather_in_place(self, addresses, result, cuts)
+                scatter(source, byte_ranges[self.rank], result)
+                collectives.gather_in_place(self, addresses, result, byte_ranges)
         elif self.is_large and not self._has_full_mesh:
-            collectives.all_gather_in_ring(self, source, result, cuts)
+            collectives.all_gather_in_ring(self, source, result, byte_ranges)
         else:
-            collectives.all_gather(self, source, result, cuts)
+            collectives.all_gather(self, source, result, byte_ranges)
 
-    def reduce_bytes(self, value: bytes, merge: agreements.Merge) -> bytes:
+    def reduce_bytes(self, value: bytes, merge: small_collectives.Merge) -> bytes:
         """Merge the members' values, whose lengths may differ, and return the result on all members. Collective.
 
         `merge` gets the values of consecutive members or subtrees, and whether these are the whole group.
         """
-        return agreements.reduce_bytes(self, value, merge)
+        return small_collectives.reduce_bytes(self, value, merge)
 
     def exchange_notes(self, note: bytes, receivers: Sequence[int], senders: Sequence[int]) -> list[bytes]:
         """Send bytes to some members, and return those of others; all members call this."""
-        return agreements.exchange_notes(self, self.next_tag(), note, receivers=receivers, senders=senders)
+        return small_collectives.exchange_notes(self, self.next_tag(), note, receivers=receivers, senders=senders)
 
     def pass_along(self, note: bytes) -> bytes:
         """Send a few bytes to the next member in a ring; returns those of the previous one."""
@@ -270,16 +276,16 @@ class Group:
 
         Raises ValueError unless there are spans for each member, and this member's add up to `own_bytes`.
         """
-        cuts = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
-        if len(cuts) != self.size:
-            raise ValueError(f"group {self.name}: got spans for {len(cuts)} members, but it has {self.size}")
-        span_bytes = size_of(cuts[self.rank])
+        byte_ranges = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
+        if len(byte_ranges) != self.size:
+            raise ValueError(f"group {self.name}: got spans for {len(byte_ranges)} members, but it has {self.size}")
+        span_bytes = size_of(byte_ranges[self.rank])
         if span_bytes != own_bytes:
             raise ValueError(f"group {self.name}: this member's spans have {span_bytes} bytes, its tensor {own_bytes}")
-        return cuts
+        return byte_ranges
 
     def broadcast(self, x: torch.Tensor, src: int = 0) -> None:
         collectives.broadcast(self, flat(x), src)
 
     def barrier(self) -> None:
-        agreements.agree(self, True)
+        small_collectives.agree(self, True)

@@ -38,24 +38,24 @@ class Receive(PendingMessage):
 
 
 class Send(PendingMessage):
-    __slots__ = ("buffer", "key", "patient", "sent_bytes")
+    __slots__ = ("buffer", "key", "low_priority", "sent_bytes")
 
-    def __init__(self, key: Key, buffer: np.ndarray, patient: bool) -> None:
+    def __init__(self, key: Key, buffer: np.ndarray, low_priority: bool) -> None:
         super().__init__(key[0])
         self.key = key
         self.buffer = buffer
-        self.patient = patient
+        self.low_priority = low_priority
         self.sent_bytes = 0
 
     def push(self, link: Link) -> None:
-        """Send as much of the message as the link allows, and set `done` once the buffer may change again.
+        """Send as much of the message as the connection allows, and set `done` once the buffer may change again.
 
-        A peer on this host reads a large message from this process's memory: from the buffer itself (offers) if the
-        send is `patient`, which means of low priority, and otherwise from copies (loans).
+        A peer on this host reads a large message from this process's memory. With `low_priority` it reads the buffer
+        itself (offers), and otherwise copies of it (loans).
         """
-        if self.patient and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
+        if self.low_priority and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
             self._push_offers(link)
-        elif not self.patient and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
+        elif not self.low_priority and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
             self._push_loans(link)
         elif self.sent_bytes < max(len(self.buffer), 1):  # an empty message needs a frame, too
             self._push_inline(link)
@@ -98,12 +98,12 @@ class Send(PendingMessage):
         self.done = self.sent_bytes == total
 
     def _push_inline(self, link: Link) -> None:
-        """Send the buffer's bytes through the socket; a patient send pauses whenever the link has a queue."""
+        """Send the buffer's bytes through the socket; with low priority, pause whenever the connection has a queue."""
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         view = self.buffer.data
         for start in range(self.sent_bytes, max(total, 1), FRAME_BYTES_MAX):
-            if self.patient and not link.is_idle:
+            if self.low_priority and not link.is_idle:
                 return
             size = min(FRAME_BYTES_MAX, total - start)
             last = start + size == total
@@ -114,39 +114,39 @@ class Send(PendingMessage):
 
 
 class Outbox:
-    """Incomplete sends per peer. Patient ones, such as copied state, never hold up the activations of a pipeline."""
+    """Incomplete sends per peer. Those of low priority, such as snapshots, never hold up a pipeline's activations."""
 
     def __init__(self, links: Mapping[str, Link], request_link: Callable[[str], None] = lambda _: None) -> None:
         self._links = links
         self._request_link = request_link
         self._urgent: deque[Send] = deque()
-        self._patient: deque[Send] = deque()
+        self._low_priority: deque[Send] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._urgent or self._patient)
+        return bool(self._urgent or self._low_priority)
 
-    def start(self, key: Key, buffer: np.ndarray, *, patient: bool = False) -> Send:
+    def start(self, key: Key, buffer: np.ndarray, *, low_priority: bool = False) -> Send:
         """Begin to send a flat uint8 array; it must not change until the handle is done.
 
-        `key` is (peer, group, epoch, tag). A `patient` send has low priority, and lets other messages overtake it.
+        `key` is (peer, group, epoch, tag). Other messages may overtake one with `low_priority`.
         """
-        send = Send(key, buffer, patient)
+        send = Send(key, buffer, low_priority)
         peer = key[0]
         link = self._links.get(peer)
-        earlier_sends = (*self._urgent, *self._patient) if patient else self._urgent
+        earlier_sends = (*self._urgent, *self._low_priority) if low_priority else self._urgent
         if link is None:
             self._request_link(peer)
         elif not any(other.peer == peer for other in earlier_sends):
             send.push(link)
         if not send.done:
-            (self._patient if patient else self._urgent).append(send)
+            (self._low_priority if low_priority else self._urgent).append(send)
         return send
 
     def push(self) -> None:
         """Advance all incomplete sends as far as their links allow, the urgent ones first."""
         blocked: set[str] = set()
         self._urgent = self._push_each(self._urgent, blocked)
-        self._patient = self._push_each(self._patient, blocked)
+        self._low_priority = self._push_each(self._low_priority, blocked)
 
     def _push_each(self, sends: deque[Send], blocked: set[str]) -> deque[Send]:
         """Advance these sends in order, and return the incomplete ones.
@@ -165,10 +165,10 @@ class Outbox:
 
     def clear(self) -> None:
         self._urgent.clear()
-        self._patient.clear()
+        self._low_priority.clear()
 
 
-STASH_BYTES_MAX = 1 << 30
+EARLY_BYTES_MAX = 1 << 30
 NOTES_MAX = 1 << 14
 
 Payload = bytes | memoryview
@@ -201,7 +201,7 @@ class Inbox:
         self._links_awaiting_epoch: dict[str, Link] = {}  # peers that want to hear of this worker's next epoch
 
     def enter(self, epoch: int, members: set[str]) -> None:
-        """Enter a new epoch: drop all posted receives, and what has arrived for older epochs."""
+        """Enter a new membership epoch: drop all posted receives, and the messages of older epochs."""
         self.epoch = epoch
         self.members = members
         self.progressing_peers.clear()
@@ -236,7 +236,7 @@ class Inbox:
         return memoryview(bytearray(frame.size))
 
     def on_frame(self, link: Link, frame: Frame, payload: Payload | None) -> None:
-        """Handle a received frame: act on a control frame, store a note, and deliver or stash data."""
+        """Handle a received frame: act on a control frame, store a short message, and deliver or buffer data."""
         kind = frame.kind
         epoch = frame.epoch
         if kind == FrameKind.READER:
@@ -270,7 +270,7 @@ class Inbox:
         elif (receive := self._next_receive(key)) is not None:
             self._deliver(link, frame, payload, key, receive)
         else:
-            self._stash(link, frame, payload, key)
+            self._keep_early_frame(link, frame, payload, key)
 
     def _tell_epoch(self, link: Link) -> None:
         """Tell a worker that waits for this one in an older epoch that it waits in vain."""
@@ -297,7 +297,7 @@ class Inbox:
             receive.done = True
             _pop(self._posted, key)
 
-    def _stash(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
+    def _keep_early_frame(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
         """Keep a frame that has arrived before its receive was posted."""
         # A loan's data is in the sender's memory. Fetch it now: the sender stalls while too many pieces are unread.
         if frame.kind == FrameKind.LOAN:
@@ -308,8 +308,8 @@ class Inbox:
             frame = frame._replace(kind=FrameKind.DATA)
             payload = copy.data
         self._early_bytes += frame.size
-        if self._early_bytes > STASH_BYTES_MAX:
-            raise ProtocolError(f"more than {STASH_BYTES_MAX} bytes have arrived for which no receive is posted")
+        if self._early_bytes > EARLY_BYTES_MAX:
+            raise ProtocolError(f"more than {EARLY_BYTES_MAX} bytes have arrived for which no receive is posted")
         self._early_frames.setdefault(key, deque()).append((link, frame, payload))
 
     def _discard_early_frames(self, key: Key) -> None:
@@ -346,7 +346,7 @@ def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
 
 
 def _release_offer(link: Link, place: int) -> None:
-    """Record that the peer has read the piece at the address `place` in this worker's memory; a copy is freed."""
+    """Record that the peer has read a piece of a message at the address `place` in this process; free it if a copy."""
     if link.loans.pop(place, None) is not None:
         return
     if not link.offers:
@@ -373,7 +373,7 @@ class EpochWatch:
         self.broken_since_s.clear()
 
     def epoch_to_await(self, now: float, newest_peer_epoch: int, needs: Callable[[], Iterable[str]]) -> int | None:
-        """Return the newer epoch to wait for if the current one is over, or else None.
+        """Return the newer membership epoch to wait for if the current one is evidently over, or else None.
 
         `needs` returns the workers whose messages are missing.
         """

@@ -19,14 +19,14 @@ KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT
 
 
 class Listeners:
-    """Listeners for this host (unix socket) and others (TCP at `bind`); `strangers` have not authenticated yet."""
+    """Listening sockets for this host (unix) and for others (TCP at `bind`), and unauthenticated connections."""
 
     def __init__(self, worker_id: str, host_id: str, transport: Transport, bind: str) -> None:
         """Open the listeners that `transport` allows, and describe them in `address`, which other workers dial."""
         self._host_id = host_id
         self._transport = transport
         self.address: dict[str, object] = {"host_id": host_id}
-        self.strangers: dict[int, Deadline] = {}
+        self.unauthenticated: dict[int, Deadline] = {}
         sockets = []
         if transport is not Transport.TCP:
             local = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -54,12 +54,12 @@ class Listeners:
         try:
             sock, _ = self.sockets[fd].accept()
         except OSError as error:
-            if error.errno == errno.EMFILE and not self.strangers:  # unauthenticated ones would soon free some
+            if error.errno == errno.EMFILE and not self.unauthenticated:  # unauthenticated ones would soon free some
                 why = "a worker may need one for each other worker; raise the hard limit (ulimit -Hn) on all hosts"
                 raise LaunchError(f"this worker has as many open files as it may have: {why}") from error
             return None
-        if len(self.strangers) < STRANGERS_MAX:
-            self.strangers[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
+        if len(self.unauthenticated) < STRANGERS_MAX:
+            self.unauthenticated[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
             return sock
         sock.close()
         return None
@@ -95,6 +95,7 @@ class Listeners:
         return sock
 
     def set_options(self, sock: socket.socket) -> None:
+        """Turn off Nagle's algorithm on a TCP socket, and turn on keep-alive probes."""
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -103,7 +104,7 @@ class Listeners:
 
     def overdue_fds(self) -> list[int]:
         """Return the descriptors of accepted connections whose time to authenticate has run out."""
-        return [fd for fd, deadline in self.strangers.items() if deadline.passed()]
+        return [fd for fd, deadline in self.unauthenticated.items() if deadline.passed()]
 
     def close(self) -> None:
         for listener in self.sockets.values():

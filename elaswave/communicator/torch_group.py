@@ -1,7 +1,8 @@
 """Collectives of a group through a process group of torch: NCCL or gloo.
 
 It forms in a separate thread, and is used until the members change. Its members exchange their addresses over the
-links, which have authenticated them. Sums are of integers, so they are bitwise equal to those over the links.
+built-in transport, which has authenticated them. Sums are of integers, so they are bitwise equal to those over the
+built-in transport.
 
 A gloo group can't be repaired or interrupted, so the survivors of a failure abandon it without waiting for its timeout.
 An operation of gloo that all workers have begun may take 30 s, and then counts as an error of the group.
@@ -26,10 +27,10 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import record_event
 from elaswave.base.internals import GLOO_INTERNALS
 from elaswave.base.ranges import count
+from elaswave.communicator.checksums import Checksums
 from elaswave.communicator.group import Group
 from elaswave.communicator.guard import Guard
 from elaswave.communicator.process_group import completed_work
-from elaswave.communicator.route_proof import RouteProof
 from elaswave.communicator.spans import Messages, Spans, blocks, collect, equal_spans, spread
 from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded
@@ -39,15 +40,17 @@ OPERATION_TIMEOUT_S = 30.0  # timeout of one operation, from when all members ha
 WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
-UNPROVED_TIMEOUT_SHARE = 0.25  # of the links' timeout, for an operation of a group that may never have worked
-LAUNCH_TIMEOUT_S = 1.0  # an abort waits so long for a launch in progress, before and after it revokes the communicator
+UNVERIFIED_TIMEOUT_SHARE = 0.25  # of the communicator's timeout, for an operation of a group that may never have worked
+LAUNCH_TIMEOUT_S = (
+    1.0  # an abort waits so long for a launch in progress, before and after it revokes NCCL's communicator
+)
 POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK_ELEMENTS = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
 NCCL_BLOCK_TOTAL = 1 << 24  # the least for all members together with NCCL, which starts a thread for each operation
 FORMING_MAX = 4
 """Limit of process groups that are forming; one that loses a member while it forms ends only after `FORM_TIMEOUT_S`."""
 GROUP_SETTINGS = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on over the links
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on without NCCL
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # otherwise torch's watchdog ends it when it waits for an aborted operation
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
 }
@@ -59,7 +62,7 @@ NCCL_SETTINGS = {
 }
 
 Launch = Callable[[], dist.Work]
-Sampling = AbstractContextManager[None] | None  # of an operation, for a `RouteProof`
+Sampling = AbstractContextManager[None] | None  # of an operation, for a `Checksums`
 
 NON_BLOCKING_VARIABLE = (
     "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
@@ -175,11 +178,11 @@ class TorchGroup(NoMemoryAccess):
         ended: an event that is set before the group is aborted; from then on, results of earlier operations may be
             worthless.
         failure: why the group has ended although no member was lost; else empty.
-        proof: samples every operation, until the group is trusted.
+        checksums: samples every operation, until the group is trusted.
     """
 
     READY = "ready"
-    proof: RouteProof | None = None
+    checksums: Checksums | None = None
 
     def __init__(
         self,
@@ -194,16 +197,16 @@ class TorchGroup(NoMemoryAccess):
 
         `host` is the address at which gloo listens.
         """
-        self.mesh = group.mesh
+        self.communicator = group.communicator
         self.rank = group.rank
         self.size = group.size
-        self._over_links = group
+        self._builtin_group = group
         self._is_all_to_all = is_all_to_all
         self._partners = [*partners]
-        self._mesh_edit_count = group.mesh.edit_count
+        self._communicator_edit_count = group.communicator.edit_count
         self.device = device if kind is Collectives.NCCL else CPU
         self._timeout_s = min(
-            OPERATION_TIMEOUT_S, group.mesh.timeout_s / 4
+            OPERATION_TIMEOUT_S, group.communicator.timeout_s / 4
         )  # others may wait for this member's timeout
         self._store = dist.HashStore()
         self._known_keys = set[str]()
@@ -222,7 +225,7 @@ class TorchGroup(NoMemoryAccess):
         self.ended = threading.Event()
         self._end_lock = threading.Lock()  # taken for good by whoever ends the group first
         self._launch_lock = threading.Lock()  # NCCL forbids an abort during another call
-        self._guard = Guard(self, group.mesh, predecessor=group.members[group.rank - 1])
+        self._guard = Guard(self, group.communicator, predecessor=group.members[group.rank - 1])
         self.thread = threading.Thread(
             target=self._form, args=(partial(create_backend, self._store, self.rank, self.size),), daemon=True
         )
@@ -244,7 +247,7 @@ class TorchGroup(NoMemoryAccess):
     @property
     def stall_timeout_s(self) -> float:
         """How long an operation may run, with its wait for other members, before the group fails."""
-        return self.mesh.timeout_s * (1.0 if self.proof is None else UNPROVED_TIMEOUT_SHARE)
+        return self.communicator.timeout_s * (1.0 if self.checksums is None else UNVERIFIED_TIMEOUT_SHARE)
 
     def _form(self, create_backend: Callable[[], Any]) -> None:
         """Create, connect and test the process group, and set `state`; runs in a separate thread."""
@@ -254,7 +257,7 @@ class TorchGroup(NoMemoryAccess):
             if self.device != CPU and _is_nccl2():
                 self._backend.set_timeout(WATCHDOG_TIMEOUT)
             self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
-        except Exception as error:  # after any error, the job goes on over the links
+        except Exception as error:  # after any error, the job goes on over the built-in transport
             self.state = f"{type(error).__name__}: {error}"
             self._abort()
 
@@ -267,7 +270,7 @@ class TorchGroup(NoMemoryAccess):
             addends = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
             sums = addends.new_empty(self.size)
             part = self._reduce_rows(addends, lambda launch, _: launch().wait())
-            if self.device != CPU:  # the first launch has made the communicator, and its kernel may never end
+            if self.device != CPU:  # the first launch has made NCCL's communicator, and its kernel may never end
                 self._guard.backstop.arm(self._backend)
             self._backend._allgather_base(sums, part).wait()
             if self.device == CPU:
@@ -291,7 +294,9 @@ class TorchGroup(NoMemoryAccess):
         if self._awaits_entries:
             self._awaits_entries = False  # only once, or every collective would wait as long as forming hangs
             with suppress(DeadlineExceeded):
-                self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, poll_s=POLL_S)
+                self.communicator.wait(
+                    lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, poll_s=POLL_S
+                )
         new_keys = [key for key in self._store.list_keys() if key not in self._known_keys]
         self._known_keys.update(new_keys)
         return {key: base64.b64encode(self._store.get(key)).decode() for key in new_keys}
@@ -310,18 +315,19 @@ class TorchGroup(NoMemoryAccess):
         """
         if self._needs_no_blocks(x, out, spans):
             self._run(
-                partial(self._live_backend._reduce_scatter_base, out, x), self.proof and self.proof.reducing(out, x)
+                partial(self._live_backend._reduce_scatter_base, out, x),
+                self.checksums and self.checksums.reducing(out, x),
             )
             return
         offset = 0
-        for cuts in blocks(spans or equal_spans(x.numel(), self.size), self.block_elements):
-            width = max(map(count, cuts))
-            local_size = count(cuts[self.rank])
+        for block in blocks(spans or equal_spans(x.numel(), self.size), self.block_elements):
+            width = max(map(count, block))
+            local_size = count(block[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
-            if self.proof is not None:  # arbitrary floats in the padding would drown the others
+            if self.checksums is not None:  # arbitrary floats in the padding would drown the others
                 rows.zero_()
-            for row, cut in zip(rows, cuts, strict=True):
-                collect(x, cut, row)
+            for row, member_spans in zip(rows, block, strict=True):
+                collect(x, member_spans, row)
             part = self._reduce_rows(rows, self._run)[:local_size]
             if out.device != part.device:
                 self.finish()
@@ -349,7 +355,7 @@ class TorchGroup(NoMemoryAccess):
             received = torch.empty_like(rows)
             run(partial(self._live_backend.alltoall_base, received.view(-1), rows.view(-1), [], []), None)
             return torch.sum(received, 0, out=part)
-        sampling = self.proof and self.proof.reducing(part, rows)
+        sampling = self.checksums and self.checksums.reducing(part, rows)
         run(partial(self._live_backend._reduce_scatter_base, part, rows.view(-1)), sampling)
         return part
 
@@ -359,19 +365,21 @@ class TorchGroup(NoMemoryAccess):
         Torch needs equal parts, so other spans are copied through padded blocks.
         """
         if self._needs_no_blocks(out, x, spans):
-            self._run(partial(self._live_backend._allgather_base, out, x), self.proof and self.proof.gathering(out, x))
+            self._run(
+                partial(self._live_backend._allgather_base, out, x), self.checksums and self.checksums.gathering(out, x)
+            )
             return
         offset = 0
-        for cuts in blocks(spans or equal_spans(out.numel(), self.size), self.block_elements):
-            width = max(map(count, cuts))
-            local_size = count(cuts[self.rank])
+        for block in blocks(spans or equal_spans(out.numel(), self.size), self.block_elements):
+            width = max(map(count, block))
+            local_size = count(block[self.rank])
             part = torch.empty(width, dtype=x.dtype, device=self.device)
             part[:local_size].copy_(x[offset : offset + local_size])
             rows = part.new_empty(self.size, width)
-            sampling = self.proof and self.proof.gathering(rows, part)
+            sampling = self.checksums and self.checksums.gathering(rows, part)
             self._run(partial(self._live_backend._allgather_base, rows.view(-1), part), sampling)
-            for row, cut in zip(rows, cuts, strict=True):
-                spread(row, cut, out)
+            for row, member_spans in zip(rows, block, strict=True):
+                spread(row, member_spans, out)
             offset += local_size
 
     @contextmanager
@@ -381,16 +389,21 @@ class TorchGroup(NoMemoryAccess):
         yield lambda out: self.reduce_scatter(x, out, next(remaining))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """Send tensors to some members, and receive from some; see `Group.shift`."""
-        if self.device == CPU:  # gloo doesn't report the completion of a send, and is no faster than the links
-            self._over_links.shift(sends, receives)
+        """Run a batch of sends and receives, as `batch_isend_irecv` does; see `Group.shift`."""
+        if (
+            self.device == CPU
+        ):  # gloo doesn't report the completion of a send, and is no faster than the built-in transport
+            self._builtin_group.shift(sends, receives)
         else:
-            self._run(partial(self._launch_shift, sends, receives), self.proof and self.proof.shifting(sends, receives))
+            self._run(
+                partial(self._launch_shift, sends, receives),
+                self.checksums and self.checksums.shifting(sends, receives),
+            )
 
     def _launch_shift(self, sends: Messages, receives: Messages) -> dist.Work:
         """Launch all sends and receives as one batch.
 
-        Single sends would wait for each other in a ring, and get a communicator for each pair.
+        Single sends would wait for each other in a ring, and get an NCCL communicator for each pair.
         """
         backend = self._live_backend
         backend._start_coalescing()
@@ -412,11 +425,11 @@ class TorchGroup(NoMemoryAccess):
     def confirm(self) -> None:
         """Wait for the newest operation, however late others begin it; raises RuntimeError as `finish` does."""
         if (finished := self._guard.last_finished) is not None:
-            self.mesh.await_device(finished)
+            self.communicator.await_device(finished)
         _ = self._live_backend  # raises if the group was aborted
 
     def _run(self, launch: Launch, sampling: Sampling) -> None:
-        """Launch an operation, and order the present stream behind it; for gloo, block until it is complete.
+        """Launch an operation, and order the present stream after it; for gloo, block until it is complete.
 
         `sampling` is a context that checksums the operation's inputs and results, while NCCL is not trusted yet.
         """
@@ -437,19 +450,23 @@ class TorchGroup(NoMemoryAccess):
             work.wait()
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
-        """Wait until `done()`, up to an operation's timeout; the main thread also serves the links meanwhile."""
+        """Wait until `done()`, up to an operation's timeout; the main thread also serves the built-in transport."""
         what = f"sums of {self.size} workers"
         if threading.current_thread() is threading.main_thread():
-            # torch doesn't report which member is missing; the links detect a lost one
-            self.mesh.wait(done, self._timeout_s, lambda: what, poll_s=POLL_S)
+            # torch doesn't report which member is missing; the built-in transport detects a lost one
+            self.communicator.wait(done, self._timeout_s, lambda: what, poll_s=POLL_S)
         else:
             self._poll_until(done, self._timeout_s, what)
 
     def _poll_until(self, done: Callable[[], bool], timeout_s: float, what: str) -> None:
-        """Wait in a thread beside the main one, which alone may use the links."""
+        """Poll until `done()` in a background thread; raise if the group ends, its members change, or time runs out."""
         deadline = Deadline(timeout_s)
         while not done():
-            if self.ended.wait(POLL_S) or self._mesh_edit_count != self.mesh.edit_count or deadline.passed():
+            if (
+                self.ended.wait(POLL_S)
+                or self._communicator_edit_count != self.communicator.edit_count
+                or deadline.passed()
+            ):
                 raise DeadlineExceeded(what)
 
     def backend_error(self) -> str:
@@ -475,7 +492,7 @@ class TorchGroup(NoMemoryAccess):
         """
         self.failure = why
         self.end()
-        for link in [*self.mesh.links.values()]:
+        for link in [*self.communicator.links.values()]:
             link.shut_down()
 
     def end(self) -> None:
@@ -507,7 +524,7 @@ class TorchGroup(NoMemoryAccess):
         return is_free
 
     def _abort(self) -> None:
-        """Free the communicator, after the launch in progress if that can be brought to an end."""
+        """Abort the process group, and free its NCCL communicator once a launch in progress has ended or is revoked."""
         backend = self._backend
         self._backend = None
         if backend is not None:

@@ -12,7 +12,7 @@ from elaswave.faults.kinds import Flip, Target
 from elaswave.run.event_fields import HarmFields
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 
 class Region(NamedTuple):
@@ -27,9 +27,9 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
 
     The result is None while the worker has no such memory. Raises PeerLost if a snapshot on its way is lost.
     """
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
-    if not isinstance(member.engine, LayersEngine):
+    if not isinstance(member.engine, PipelineEngine):
         return None
     regions = [region for region in _regions(member.engine, fault) if any(t.numel() for t in region.tensors.values())]
     if not regions:
@@ -49,7 +49,7 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
     return Harm(do=do, fields=fields)
 
 
-def _regions(engine: "LayersEngine", fault: Flip) -> list[Region]:
+def _regions(engine: "PipelineEngine", fault: Flip) -> list[Region]:
     """Return the parts of this worker's memory that the fault may flip a bit in: its shard, snapshots or weights."""
     match fault.target:
         case Target.SHARD:
@@ -67,7 +67,7 @@ def _regions(engine: "LayersEngine", fault: Flip) -> list[Region]:
             ]
 
 
-def _shards(engine: "LayersEngine") -> list[Region]:
+def _shards(engine: "PipelineEngine") -> list[Region]:
     """Return the newest version of the worker's own optimizer shard as a region; none before it has one."""
     from elaswave.state.zero.optimizer import DeviceOptimizer
 
@@ -82,7 +82,7 @@ def _shards(engine: "LayersEngine") -> list[Region]:
     return []
 
 
-def _snapshots(engine: "LayersEngine") -> list[Region]:
+def _snapshots(engine: "PipelineEngine") -> list[Region]:
     """Return this worker's snapshots of other shards as regions, from the newest layout that has any.
 
     A snapshot that is being received is waited for, so that a flip has one outcome.
@@ -90,12 +90,14 @@ def _snapshots(engine: "LayersEngine") -> list[Region]:
     Copies of a new layout are not waited for: others send them when they have their own shards, which may be after a
     reduction that waits for this worker.
     """
+    from elaswave.engines.pipeline.migration import MigrationState
+
     for kept_shard in engine.state.kept_shards():
-        if not engine.migration.is_pending:
-            kept_shard.pool.finish()
+        if engine.migration.state is MigrationState.VERIFIED:
+            kept_shard.snapshots.finish()
         regions = [
             Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)
-            for shard, copy in kept_shard.pool.copies.items()
+            for shard, copy in kept_shard.snapshots.copies.items()
             if (newest := max(copy.versions, default=None)) is not None
         ]
         if regions:

@@ -365,7 +365,7 @@ def gather_packed(
     targets = [[buffer for buffer, _ in rank_buffers] for rank_buffers in buffers]
     staged = [tensor for tensor in tensors if tensor.is_cpu or on_device is None]
     host_targets = [[target for target in rank_buffers if target.is_cpu] for rank_buffers in targets]
-    _gather_bytes(group.all_gather, group.mesh.read(_bytes_of(staged)), host_targets)
+    _gather_bytes(group.all_gather, group.communicator.read(_bytes_of(staged)), host_targets)
     if on_device is None:
         return [
             _unpack_on(device, skeleton, rank_buffers)
@@ -431,7 +431,7 @@ def _transfer(
         buffers = _buffers_for(skeleton, _reusable_tensors(outdated))
         tensors = [buffer for buffer, _ in buffers]
     for chunks in _messages(tensors):
-        host_chunks = group.mesh.read(chunks)
+        host_chunks = group.communicator.read(chunks)
         message = host_chunks[0] if len(host_chunks) == 1 else torch.cat(host_chunks)
         relay(message)
         if group.rank != source and len(host_chunks) > 1:

@@ -10,7 +10,7 @@ EXCHANGES = 7  # at least, in a step with an evaluation
 SCRIPT = f"""
 import hashlib, os, signal, sys, torch
 import elaswave as ew
-from elaswave.communicator import agreements
+from elaswave.communicator import small_collectives as agreements
 from support.replaced import await_members
 
 combine, counts = agreements.reduce_bytes, {{}}
@@ -23,7 +23,7 @@ def interrupted(group, *arguments):
         if group.rank == 2:
             os.kill(os.getpid(), signal.SIGKILL)
         while group.rank == 1:
-            group.mesh.poll(1.0)  # raises PeerLost, as if the result had not arrived
+            group.communicator.poll(1.0)  # raises PeerLost, as if the result had not arrived
     return result
 
 agreements.reduce_bytes = interrupted

@@ -10,8 +10,8 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.base.clock import Deadline
-from elaswave.communicator.agreements import HEAD_BYTES
 from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.small_collectives import HEAD_BYTES
 from elaswave.errors import PeerLost
 
 DTYPES = (torch.int64, torch.float32, torch.float64, torch.bfloat16, torch.int32, torch.uint8)
@@ -69,7 +69,7 @@ def every_operation(me: Rank) -> str:
     for size in SIZES if group.size > 1 else ():
         got = torch.zeros(size)
         sent = pattern(group.rank, size, got.dtype)
-        group.wait([group.irecv(got, left, tag=size), group.isend(sent, right, tag=size, patient=size % 10 == 0)])
+        group.wait([group.irecv(got, left, tag=size), group.isend(sent, right, tag=size, low_priority=size % 10 == 0)])
         assert torch.equal(got, pattern(left, size, got.dtype))
     return "ok"
 
@@ -88,9 +88,9 @@ def test_every_operation(members: int, transport: str) -> None:
         assert [ranks.result(rank) for rank in range(members)] == ["ok"] * members
 
 
-def test_one_that_may_not_read_the_others_gets_the_same() -> None:
+def test_a_member_without_cross_memory_attach_gets_the_same_results() -> None:
     def body(me: Rank) -> str:
-        me.mesh._may_read_peer_memory = me.rank != 1
+        me.communicator._may_read_peer_memory = me.rank != 1
         return every_operation(me)
 
     with start(3, body) as ranks:
@@ -124,7 +124,7 @@ def test_blocked_operation_is_freed_and_redone(operation: str, transport: str) -
         x, out = pattern(me.rank, 500_000, torch.int64), torch.zeros(500_000, dtype=torch.int64)
         me.tell(ready=True)
         if me.rank == 3:
-            me.mesh.wait(lambda: False)
+            me.communicator.wait(lambda: False)
         with pytest.raises(PeerLost):
             OPERATIONS[operation](group, x, out)
         group = me.enter()
@@ -141,7 +141,7 @@ def test_blocked_operation_is_freed_and_redone(operation: str, transport: str) -
         assert [ranks.result(rank) for rank in range(3)] == ["ok"] * 3
 
 
-def test_who_reads_the_memory_of_a_member_that_has_died_waits_for_the_next_view() -> None:
+def test_a_read_of_a_dead_members_memory_waits_for_the_next_view() -> None:
     """Rank 1 is killed after it has told its addresses. Rank 0 reads only then, and before a view has reached it."""
     death, told = os.pipe()
 
@@ -169,19 +169,19 @@ def test_who_reads_the_memory_of_a_member_that_has_died_waits_for_the_next_view(
 
 
 @pytest.mark.parametrize("before", [False, True])
-def test_who_waits_for_a_member_that_has_gone_on_follows_it(before: bool) -> None:
+def test_a_wait_for_a_member_in_a_newer_epoch_is_interrupted(before: bool) -> None:
     """Rank 1 knows of a view that interrupts nobody. Rank 0 enters it, and waits there until all have come."""
 
     def body(me: Rank) -> str:
         if me.rank < 2:
             group = me.enter()
-            me.mesh.interrupt = lambda epoch: None  # type: ignore[method-assign]
+            me.communicator.interrupt = lambda epoch: None  # type: ignore[method-assign]
             me.tell(ready=True)
         if me.rank == 1:
             with pytest.raises(PeerLost):
                 group.recv(torch.zeros(1), 0)
         elif me.rank == 0 and before:  # it is asked before it goes on
-            me.mesh.wait(lambda: bool(me.mesh.inbox._links_awaiting_epoch))
+            me.communicator.wait(lambda: bool(me.communicator.inbox._links_awaiting_epoch))
         me.enter().barrier()
         return "ok"
 
@@ -216,14 +216,14 @@ def _open_fds() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_two_hundred_edits_leave_nothing_behind() -> None:
+def test_two_hundred_edits_leak_nothing() -> None:
     """Rank 2 is dropped and taken back in every round: links come and go, descriptors and maps stay few."""
 
     def settled(me: Rank, expected: int) -> int:
         """What is open, once links that have ended are closed, which is done aside."""
         deadline = Deadline(20)
         while True:
-            me.mesh.poll()
+            me.communicator.poll()
             count = _open_fds() + Path("/proc/self/maps").read_text().count("memfd")
             if count <= expected or not expected or deadline.passed():
                 return count
@@ -233,9 +233,9 @@ def test_two_hundred_edits_leave_nothing_behind() -> None:
         out = torch.zeros(20_000, dtype=torch.int64)
         for turn in range(200):
             if turn % 2 and me.rank == 2:
-                for peer in list(me.mesh.links):
-                    me.mesh._drop(me.mesh.links[peer])
-                me.mesh.poll()
+                for peer in list(me.communicator.links):
+                    me.communicator._drop(me.communicator.links[peer])
+                me.communicator.poll()
                 me.tell(at=turn)
                 continue
             group = me.enter()
@@ -262,12 +262,12 @@ def other_groups(me: Rank) -> list[float]:
     for pairs in ([(0, 1), (2, 3)], [(0, 2), (1, 3)], [(0, 2), (1, 3)], [(0, 3), (1, 2)]):
         mine = next(pair for pair in pairs if me.rank in pair)
         pair = GroupSpec(tuple(world.members[rank] for rank in mine))
-        me.mesh.regroup({"world": world.spec, "pair": pair})
-        assert me.mesh.group("world") is world
+        me.communicator.regroup({"world": world.spec, "pair": pair})
+        assert me.communicator.group("world") is world
         for _ in range(3):
             world.all_reduce(torch.ones(70_001))
             total = torch.full((70_001,), float(10**me.rank))
-            me.mesh.group("pair").all_reduce(total)
+            me.communicator.group("pair").all_reduce(total)
         world.barrier()
         found.append(float(total[-1]))
     return found

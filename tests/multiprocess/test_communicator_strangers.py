@@ -1,4 +1,4 @@
-"""Strangers on the listeners of working meshes: nothing of theirs is parsed, and the members do not notice."""
+"""Strangers on the listeners of communicators: nothing of theirs is parsed, and the members don't notice."""
 
 import socket
 import struct
@@ -27,7 +27,7 @@ def body(me: Rank) -> dict:
     for name in ("_parse", "_accept_hello"):
         _spy(name, parsed)
     most, broken = 0, []
-    me.mesh._on_broken = lambda peer, why: broken.append([peer, why])
+    me.communicator._on_broken = lambda peer, why: broken.append([peer, why])
     for turn in range(3):
         group = me.enter()
         for size in (10, 50_000):
@@ -35,9 +35,9 @@ def body(me: Rank) -> dict:
             group.all_reduce(x)
             assert int(x.sum()) == size * 3
         me.tell(turn=turn)
-        most = max(most, len(me.mesh._listeners.strangers))
-    strangers = [link.peer for link in parsed if link not in me.mesh.links.values()]
-    return {"strangers parsed": strangers, "broken": broken, "links": sorted(me.mesh.links), "most": most}
+        most = max(most, len(me.communicator._listeners.unauthenticated))
+    strangers = [link.peer for link in parsed if link not in me.communicator.links.values()]
+    return {"strangers parsed": strangers, "broken": broken, "links": sorted(me.communicator.links), "most": most}
 
 
 def _spy(name: str, parsed: list[link_module.Link]) -> None:
@@ -140,7 +140,7 @@ STRANGERS = (garbage, large_garbage, silence, half_a_handshake, another_secret, 
 
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("stranger", STRANGERS)
-def test_a_stranger_is_not_listened_to(stranger: Callable[[socket.socket], None], family: str) -> None:
+def test_an_unauthenticated_peer_is_ignored(stranger: Callable[[socket.socket], None], family: str) -> None:
     """It gets no more than a nonce and a proof over its own, and is hung up on, at the latest after a time."""
     with members() as ranks:
         for rank in range(MEMBERS):
@@ -150,7 +150,7 @@ def test_a_stranger_is_not_listened_to(stranger: Callable[[socket.socket], None]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_stranger_that_leaves_in_the_middle_is_forgotten(family: str) -> None:
+def test_a_peer_that_leaves_during_the_handshake_is_forgotten(family: str) -> None:
     with members() as ranks:
         for rank in range(MEMBERS):
             for num_bytes in (0, 1, HELLO_BYTES - 1, HELLO_BYTES):
@@ -159,7 +159,7 @@ def test_a_stranger_that_leaves_in_the_middle_is_forgotten(family: str) -> None:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_strangers_are_few_at_a_time(family: str) -> None:
+def test_unauthenticated_connections_are_bounded(family: str) -> None:
     """Those that come while there are enough are hung up on, and get nothing."""
     with members() as ranks, ExitStack() as stack:
         socks = [stack.enter_context(dial(ranks, 0, family)) for _ in range(4 * STRANGERS_MAX)]

@@ -14,17 +14,17 @@ from importlib import _bootstrap
 from pathlib import Path
 from types import CodeType, FrameType
 
-from elaswave.communicator import agreements, collectives
-from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator import collectives, small_collectives
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import Inbox, Outbox, Receive
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.engines.deepspeed.training import Training
 from elaswave.engines.pipeline.execution.executor import Executor
-from elaswave.engines.pipeline.execution.meter import Meter as LayerTimes
+from elaswave.engines.pipeline.execution.layer_timer import LayerTimer
 from elaswave.engines.pipeline.migration import Migration
-from elaswave.engines.pipeline.rechecks import LayersRechecks
+from elaswave.engines.pipeline.rechecks import PipelineRechecks
 from elaswave.faults.coordination import FaultRequests
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Recorder, StepPart
@@ -41,13 +41,13 @@ def _codes(*functions) -> frozenset[CodeType]:
     return frozenset(function.__code__ for function in functions)
 
 
-NOTES = _codes(agreements.exchange_notes, agreements._receive_notes)
+NOTES = _codes(small_collectives.exchange_notes, small_collectives._receive_notes)
 """A long note continues as a message, and its length may depend on the digits of a measured time."""
 
 UNCOUNTED = NOTES | _codes(
     # by what has arrived so far
-    *(Mesh.wait, Mesh.poll, Mesh.edit, Mesh.await_links, Mesh.send_note, NodeClient.wait_view),
-    *(Inbox.post, Outbox.start, LayerTimes.note_message, Executor._work),
+    *(Communicator.wait, Communicator.poll, Communicator.edit, Communicator.await_links, Communicator.send_note),
+    *(Inbox.post, Outbox.start, LayerTimer.note_message, Executor._work, NodeClient.wait_view),
     # by how far another thread is
     *(Migration.progress, Migration.await_shard, Migration.finish, Recorder.emit),
     # by the clock
@@ -57,7 +57,7 @@ UNCOUNTED = NOTES | _codes(
 )
 """The Python calls of these functions vary, and don't count. Their rounds, messages and bytes do."""
 
-CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_determinism_check, LayersRechecks._compute)
+CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_determinism_check, PipelineRechecks._compute)
 """Their batches are computed only to be compared."""
 
 
@@ -83,8 +83,8 @@ class Meter:
         self._recovery: FrameType | None = None
         self._counters = {
             Group.next_tag.__code__: self._count_round,
-            agreements.exchange_notes.__code__: self._count_notes,
-            Mesh.send_note.__code__: self._count_single_note,
+            small_collectives.exchange_notes.__code__: self._count_notes,
+            Communicator.send_note.__code__: self._count_single_note,
             Outbox.start.__code__: self._count_message,
             collectives.wait.__code__: self._count_wait,
             Member.reach.__code__: self._count_batch,

@@ -19,7 +19,7 @@ from elaswave.state.zero import snapshot_ring
 from elaswave.state.zero.interleaved_layout import Layout, route
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
-from elaswave.state.zero.snapshots import Pool, ShardCopy
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 
 # `zero_optimizer` is always DeepSpeed's ZeRO optimizer. It concatenates the parameters of a group, pads them, and
 # splits them into equal parts, one per rank.
@@ -191,18 +191,18 @@ class LayoutSnapshots:
     layout: Layout
     epoch: int
     rank: int
-    own_shard: ShardCopy
-    pool: Pool
+    own_shard: ShardSnapshot
+    exchange: Snapshots
     scalars: dict[int, Any] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
 
     def offers(self) -> tuple[snapshot_ring.ShardOffer, ...]:
         """Return an offer for every complete shard that this worker can serve: its own, and its snapshots of others."""
-        return self.pool.offers([version for version in self.own_shard.versions if version in self.scalars])
+        return self.exchange.offers([version for version in self.own_shard.versions if version in self.scalars])
 
     def part(self, shard: int, version: int) -> Part:
         """Return a version of a shard as the source of a transfer: this worker's own shard, or a snapshot here."""
-        copy = self.own_shard if shard == self.rank else self.pool.copies[shard]
+        copy = self.own_shard if shard == self.rank else self.exchange.copies[shard]
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
     def own_digest(self, slot: ShardSlot) -> int:
@@ -279,7 +279,7 @@ def fetch_shard(
     if old is not None:
         shards = {offer.shard for offer in old.offers() if offer.version == newest.version}
         sources = {shard: old.part(shard, newest.version) for shard in shards}
-    slot = new.own_shard.building
+    slot = new.own_shard.other_slot
     target = Part(ranges=new.layout.ranges(new.rank), tensors=slot.tensors)
     Remap(group, plan, sources, target, kinds=newest.kinds).start().finish()
     total = combine(unsigned(row[0]) for row in gather_rows(group, [signed(new.own_digest(slot))]))
@@ -300,7 +300,7 @@ def _describe_version(snapshots: LayoutSnapshots, version: int) -> dict[str, Any
     return {
         "layout": [snapshots.layout.unit_sizes, snapshots.layout.shards],
         "kinds": [
-            [name, str(dtype).removeprefix("torch.")] for name, dtype in snapshots.own_shard.building.kinds.items()
+            [name, str(dtype).removeprefix("torch.")] for name, dtype in snapshots.own_shard.other_slot.kinds.items()
         ],
         "numbers": snapshots.scalars[version],
         "digest": None if version not in snapshots.digests else str(snapshots.digests[version]),
@@ -323,12 +323,12 @@ class EngineState:
     def wait_for_copies(self) -> None:
         """Wait until the copies of the last step are complete."""
         if self.layouts:
-            self.layouts[0].pool.finish()
+            self.layouts[0].exchange.finish()
 
     def stop_transfers(self) -> None:
         """Stop waiting for snapshots after a worker has failed; those that have arrived count."""
         for snapshots in self.layouts:
-            snapshots.pool.stop_transfer()
+            snapshots.exchange.stop_transfer()
 
     def commit(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
         """Copy the engine's state after a step, and return its digest; the step is then committed on all workers.
@@ -339,7 +339,7 @@ class EngineState:
         if not self.layouts:
             self.layouts = [self._new_layout(state_dtypes_of(zero_optimizer), view, group)]
         snapshots = self.layouts[0]
-        slot = snapshots.own_shard.building
+        slot = snapshots.own_shard.other_slot
         slot.version = None  # invalid while it is overwritten
         copy_from_engine(zero_optimizer, snapshots.layout, snapshots.rank, slot)
         self._engine.real.global_samples = samples
@@ -355,7 +355,7 @@ class EngineState:
     def send_copies(self, step: int) -> None:
         """Start to send this worker's part to its holders, during the next step."""
         snapshots = self.layouts[0]
-        snapshots.pool.start_state(snapshots.own_shard.state(step))
+        snapshots.exchange.start_state(snapshots.own_shard.state(step))
 
     def restore(self, view: View, group: Group, *, has_begun: bool) -> StepResult | None:
         """Restore the newest complete state into a new engine; every worker calls it. None when there is no state yet.
@@ -377,7 +377,7 @@ class EngineState:
         self._buffers = older | {newest.version: self._copy_buffers()}
         # The old layout stays until the snapshots in the new one are complete.
         self.layouts = [new, *(source for source in self.layouts if source.epoch == newest.epoch)]
-        new.pool.start_state(slot)
+        new.exchange.start_state(slot)
         return StepResult(
             number=newest.version,
             loss=newest.scalars["loss"],
@@ -390,13 +390,13 @@ class EngineState:
         """Allocate this worker's shard and snapshots for a membership view; `kinds` is as from `state_dtypes_of`."""
         layout = layout_of(self._engine.zero, group.size)
 
-        def make_copy(shard: int) -> ShardCopy:
-            return ShardCopy(layout.ranges(shard), kinds)
+        def make_snapshot(shard: int) -> ShardSnapshot:
+            return ShardSnapshot(layout.ranges(shard), kinds)
 
         holders = snapshot_ring.holders(failure_domains(view.members), self._num_copies)
-        pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
+        snapshots = Snapshots(group, layout_epoch=view.epoch, holders=holders, make_snapshot=make_snapshot)
         return LayoutSnapshots(
-            layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool
+            layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_snapshot(group.rank), exchange=snapshots
         )
 
     def _scalars(self) -> dict[str, Any]:

@@ -141,7 +141,7 @@ class Training(Engine):
         share = self._global_batch.share(group.rank, group.size)
         step = self.member.step + 1
         for number in self.engine.offer_micro_batches(step, share, self._global_batch.num_micro_batches, group.size):
-            self.member.mesh.poll()
+            self.member.communicator.poll()
             self.member.part_fields = {"micro_batch": number}
             self.member.reach(StepPart.FORWARD)
             self._micro_batch_began_s = clock.monotonic()
@@ -167,7 +167,7 @@ class Training(Engine):
         member = self.member
         group = member.world()
         step = member.step + 1
-        member.mesh.poll()
+        member.communicator.poll()
         self.state.wait_for_copies()
         share = list(self._global_batch.share(group.rank, group.size))
         self._voted_epoch = member.entered_epoch
@@ -263,7 +263,7 @@ class Training(Engine):
                 traceback.clear_frames(interrupted.__traceback__)  # they hold on to the engine
             self.engine.drop_real()
             self.member.liveness.forget_step_times()  # the next steps may compile something
-            engine.connect(self.member.mesh, group.rank, group.size, self.member.device)
+            engine.connect(self.member.communicator, group.rank, group.size, self.member.device)
             self._build_engine()
             self._restore_state()
         with self.member.phase(Phase.RESUME, times):
@@ -310,7 +310,9 @@ class Training(Engine):
     def holders_of_state(self) -> list[list[str]]:
         """Return for each shard the ids of the workers that have it: its owner, and those with a snapshot."""
         return (
-            with_owners(self.member.world().members, self.state.layouts[0].pool.holders) if self.state.layouts else []
+            with_owners(self.member.world().members, self.state.layouts[0].exchange.holders)
+            if self.state.layouts
+            else []
         )
 
     def worker_to_relieve(self) -> str | None:

@@ -1,4 +1,4 @@
-"""Writes checkpoints of a job of layers: each worker saves a copy of its own shard, so that training can go on."""
+"""Writes checkpoints of a pipeline: each worker saves a copy of its own shard, so that training can go on."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,6 +14,7 @@ from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.core.checkpoints import writers_of
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.build import began_with_config_rates
+from elaswave.engines.pipeline.migration import MigrationState
 from elaswave.engines.pipeline.sharded_state import ShardedState
 from elaswave.state.checkpoint.manifests import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
@@ -107,7 +108,9 @@ class ShardSaver:
         step = self._member.step
         timeout_s = checkpoints.stop_estimate.timeout_s / 2
         has_started = checkpoints.started_step == step or self._arriving is not None
-        if not checkpoints.are_on or step < 1 or has_started or self._state.migration.is_pending:
+        if not checkpoints.are_on or step < 1 or has_started:
+            return
+        if self._state.migration.state is not MigrationState.VERIFIED:
             return
         checkpoints.wait(timeout_s)
         if self.is_busy:
@@ -125,7 +128,7 @@ class ShardSaver:
             self.await_arrival()
 
     def await_arrival(self, wait: Wait = torch.Event.synchronize) -> None:
-        """Wait for a shard that arrives from the device, before its host memory is reused, and start writing it."""
+        """Wait until a checkpoint's shard has been copied from the device to the host, and start to write it."""
         if self._arriving is not None:
             part, shard, arrived = self._arriving
             wait(arrived)
@@ -145,11 +148,13 @@ class ShardSaver:
         model = self._model()
         layers = model.stage.layers
         shard, arrived = shards.optimizer.committed_slot()
-        manifest = self._checkpoints.manifest(self._member, step, combine(shards.digests[step]), layers.table.shapes())
+        manifest = self._checkpoints.manifest(
+            self._member, step, combine(shards.digests[step]), layers.parameter_table.shapes()
+        )
         part = CheckpointPart(
             index=shards.index,
             writers=writers_of(self._member, shards.layout_number),
-            spans=layers.table.named_spans(),
+            spans=layers.parameter_table.named_spans(),
             ranges=shards.layout.ranges(shards.index),
             manifest=replace(
                 manifest,
@@ -159,7 +164,7 @@ class ShardSaver:
                 model=model.description,
                 counts_draws=model.stage.streams.on_reuse is None,
             ),
-            buffers=layers.listed.buffers(),
+            buffers=layers.script_modules.buffers(),
         )
         if arrived is None:
             self._start_writing(part, shard)

@@ -1,11 +1,11 @@
-"""The checks for wrong results in a job of layers; `core.recheck` has the rules.
+"""Checks a pipeline for silent data corruption; `core.recheck` has the rules.
 
-Before a drawn step, several teams compute the same micro-batch, while the sums are still empty: so it needs no further
-memory. A team is a path through all stages; the only one computes the micro-batch twice. Digests are linear, so those
-of a team's members add up to the same, however the team divides the layers.
+Before a randomly drawn step, several teams compute the same micro-batch, while the gradient sums are still empty: so it
+needs no further memory. A team is one pipeline of workers; if there is only one, it computes the micro-batch twice.
+Digests are linear, so those of a team's members add up to the same, however the team divides the layers.
 
-Holders of copies that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the next
-comparison of the copies shows it.
+Holders of snapshots that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the
+next comparison of the snapshots shows it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.digests import combine, digest_of_all
 
 if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import LayersEngine
+    from elaswave.engines.pipeline.engine import PipelineEngine
 
 NEWCOMER = -1  # in place of the version of the rulings, in a worker that has not taken part yet
 
@@ -56,22 +56,22 @@ class AllMembers:
         return gather_json(self.group, value)
 
 
-class LayersRechecks:
-    """Checks a job of layers for wrong results, by computing micro-batches again and comparing sums and snapshots.
+class PipelineRechecks:
+    """Detects silent data corruption, by computing micro-batches again and comparing sums and snapshots.
 
     Attributes:
         num_compared: the number of micro-batches that were compared before the present step.
-        standings: each member's `standing` in a recovery; `after_recovery` adopts the newest.
+        rulings_reports: each member's `rulings_report` in a recovery; `after_recovery` adopts the newest.
     """
 
-    def __init__(self, engine: "LayersEngine") -> None:
+    def __init__(self, engine: "PipelineEngine") -> None:
         self._engine = engine
         self._member = engine.member
         self._members = AllMembers(engine.member)
         self.referee = Referee(engine.member)
         self.num_compared = 0
         self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
-        self.standings: Sequence[Any] = ()
+        self.rulings_reports: Sequence[Any] = ()
         self._last_digest: int | None = None  # the last committed state's digest; None after a recovery
         self._audits_sums = False
 
@@ -93,7 +93,7 @@ class LayersRechecks:
 
     # -- a recovery --------------------------------------------------------------------------------------------
 
-    def standing(self) -> list[Any]:
+    def rulings_report(self) -> list[Any]:
         """Return what this worker knows of the referee's decisions on wrong results, as [version, decisions].
 
         A recovery sends this with its other reports, so it costs no further message.
@@ -101,7 +101,7 @@ class LayersRechecks:
         return [self._version, self.referee.rulings_so_far()]
 
     def after_recovery(self, digest: int) -> None:
-        """Give all members the referee's newest decisions on wrong results; `digest` is the restored state's.
+        """Give all workers the newest decisions on silent data corruption; `digest` is the restored state's.
 
         The next step's batches aren't checked, as members may still have gradient sums of it.
         """
@@ -110,13 +110,13 @@ class LayersRechecks:
         if not self.is_on:
             return
         referee = self.referee
-        versions = [version for version, _ in self.standings]
+        versions = [version for version, _ in self.rulings_reports]
         newest = max(versions)
         source = versions.index(newest)
         if newest == NEWCOMER:  # all workers are new: the training begins
             referee.begin_training(lambda: digest)
         else:
-            referee.adopt_rulings(self.standings[source][1])
+            referee.adopt_rulings(self.rulings_reports[source][1])
         if min(versions) == NEWCOMER != newest:  # new workers join older ones
             world = self._member.world()
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)
@@ -128,7 +128,7 @@ class LayersRechecks:
     # -- batches -----------------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Run the checks that are due before a step, and decide whether its reduction is audited.
+        """Run the checks for silent data corruption that are due, and decide whether to check the step's reduction.
 
         The gradient sums are left empty. Raises as `Referee.enforce` does. `referee.share` is the fraction of the work
         that is checked.
@@ -143,7 +143,7 @@ class LayersRechecks:
         self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
 
     def _enforce(self, ruling: Ruling | None) -> None:
-        """Carry out the referee's ruling on a wrong result, if any. Collective; raises as `Referee.enforce` does."""
+        """Act on a wrong result as the referee has decided, if it has. Collective; raises as `Referee.enforce` does."""
         if ruling is not None:
             self._member.world().barrier()
             self._version += 1
@@ -166,7 +166,7 @@ class LayersRechecks:
             return None
         tasks = self._task_of_each_team()
         num_rounds = 2 if len(tasks) == 1 else 1  # a single pipeline is compared with itself
-        depth = max(len({leg.member for leg in task.legs}) for task in tasks)
+        depth = max(len({segment.member for segment in task.segments}) for task in tasks)
         # One micro-batch takes as long as `depth` of them in a full pipeline, and `share` is to bound the time.
         chance = chance_of_check(referee.share / (depth * num_rounds), num_batches, len(tasks))
         if not (is_forced or is_drawn(seed, step, chance)):
@@ -193,11 +193,11 @@ class LayersRechecks:
             earlier = [digests[team] for digests in earlier_rounds]
             *repeated, logged = (digests[team] for digests in rounds)
             evidence = Evidence(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
-        is_shared = team is not None and len(tasks[team].legs) > 1
+        is_shared = team is not None and len(tasks[team].segments) > 1
         return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, may_have_other_causes=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
-        """Return tasks that share no member, so that separate pipelines can compute the same micro-batch.
+        """Return paths through the stages that share no worker, so that each can compute the same micro-batch.
 
         Each step begins the choice with another task, so that every member has its turn.
         """
@@ -206,7 +206,7 @@ class LayersRechecks:
         chosen = list[Task]()
         taken = set[int]()
         for task in (*tasks[first:], *tasks[:first]):
-            members = {leg.member for leg in task.legs}
+            members = {segment.member for segment in task.segments}
             if taken.isdisjoint(members):
                 chosen.append(task)
                 taken |= members
@@ -215,30 +215,32 @@ class LayersRechecks:
     def _own_team(self, tasks: Sequence[Task]) -> int | None:
         """Return the index of the task in which this worker computes some layers, or None."""
         index = self._member.index
-        return next((team for team, task in enumerate(tasks) if any(leg.member == index for leg in task.legs)), None)
+        return next(
+            (team for team, task in enumerate(tasks) if any(segment.member == index for segment in task.segments)), None
+        )
 
     def _compute(self, tasks: Sequence[Task], log: OperationLog | None = None) -> list[int]:
-        """Have each team compute its task, and return the digest of each team's gradients."""
+        """Have each pipeline (team) compute its micro-batch, and return the checksum of each one's gradients."""
         team = self._own_team(tasks)
-        own_digest = 0 if team is None else self._compute_own_legs(tasks[team], log)
+        own_digest = 0 if team is None else self._compute_own_segments(tasks[team], log)
         rows = gather_json(self._member.world(), [team, own_digest])
-        return [combine(digest for of, digest in rows if of == team) for team in range(len(tasks))]
+        return [combine(digest for its_team, digest in rows if its_team == team) for team in range(len(tasks))]
 
-    def _compute_own_legs(self, task: Task, log: OperationLog | None) -> int:
-        """Compute this worker's legs of a task, return the digest of their gradients, and clear the sums again."""
+    def _compute_own_segments(self, task: Task, log: OperationLog | None) -> int:
+        """Compute this worker's layers for a micro-batch, return their gradients' checksum, and clear the sums."""
         engine = self._engine
         stage = engine.stage
         gradients = stage.gradients
-        stage.meter.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
+        stage.timer.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
         try:
             with log.recording() if log else nullcontext():
-                engine.compute(engine.agenda_for((task,)), self._unrecorded_part)
+                engine.compute(engine.local_schedule_for((task,)), self._unrecorded_part)
             by_unit = {}
             for key, accumulator in gradients.sums.items():
                 for unit in key:
                     span = gradients.buckets.of_unit(unit)
                     by_unit[str(unit)] = accumulator.source[span.start : span.stop]
-            return digest_of_all(by_unit, self._member.mesh.read)
+            return digest_of_all(by_unit, self._member.communicator.read)
         finally:
             stage.drop_passes()
             engine.open_step.begin(stage)
@@ -260,10 +262,10 @@ class LayersRechecks:
         The audit's workers are all members.
         """
         is_audited = self._audits_sums and self.referee.share > 0
-        return SumAudit(self._member.size, self._member.mesh.read) if is_audited else None
+        return SumAudit(self._member.size, self._member.communicator.read) if is_audited else None
 
     def rejects_sums(self, audit: SumAudit | None) -> bool:
-        """Compare the members' digests of a gradient reduction, and return whether it was wrong and must be redone.
+        """Compare the workers' checksums of a gradient reduction, and return whether it was wrong and must be redone.
 
         Without an `audit` nothing is checked. Raises as `Referee.enforce` does.
         """
@@ -277,7 +279,7 @@ class LayersRechecks:
 
     # -- weights -----------------------------------------------------------------------------------------------
 
-    def review_copies(self) -> None:
+    def review_snapshots(self) -> None:
         """Find out whether a shard's owner has stepped its optimizer wrongly, as snapshots differ from its digest.
 
         The holders of the snapshots have repeated that step. If they outvote the owner, the recovery takes their state
@@ -290,7 +292,7 @@ class LayersRechecks:
         engine = self._engine
         shards = engine.shards
         step = member.step
-        own_copies = [shard for shard, copy in shards.pool.copies.items() if step in copy.versions]
+        own_copies = [shard for shard, copy in shards.snapshots.copies.items() if step in copy.versions]
         own_digests = [(shard, shards.digest(shard, step)) for shard in own_copies]
         conditions = repr([describe_machine(member.device), engine.optimizer_handle.rates(step)])
         digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)

@@ -19,8 +19,8 @@ import torch
 
 from elaswave.base.ranges import Range, intersect
 from elaswave.core.collective_backend import signed, unsigned
-from elaswave.engines.pipeline.execution.counting import TargetCount
 from elaswave.engines.pipeline.execution.experts import bias_change
+from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from elaswave.engines.pipeline.sharded_state import LocalShards
 
 SLOTS_PER_MICRO_BATCH = 5
-DAMAGE_SLOTS = 2  # for units of weights, and copies of shards
+DAMAGE_SLOTS = 2  # for units of weights, and snapshots
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +46,8 @@ class Vote:
         limbs: fixed-point sum of the squares of the whole gradient, as it was summed.
         digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved
             complete.
-        damaged_weights, damaged_copies: how many units of the weights used in the step, and how many copies of shards,
+        damaged_weights, damaged_snapshots: how many units of the weights used in the step, and how many copies of
+        shards,
             are damaged on all members.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
@@ -59,7 +60,7 @@ class Vote:
     limbs: tuple[int, ...]
     digests: tuple[int, ...]
     damaged_weights: int = 0
-    damaged_copies: int = 0
+    damaged_snapshots: int = 0
     fit: tuple[int, ...] = ()
     renormalized_rows: tuple[int, ...] = ()
     expert_loads: tuple[int, ...] = ()
@@ -112,7 +113,7 @@ class Ballot:
     limbs: Sequence[int]
     digests: Mapping[int, int]
     damaged_weights: int = 0
-    damaged_copies: int = 0
+    damaged_snapshots: int = 0
     fit: Sequence[int] | np.ndarray = ()
     renormalized_rows: Sequence[int] | np.ndarray = ()
     expert_loads: Sequence[int] | np.ndarray = ()
@@ -133,7 +134,7 @@ class _Sections:
     """The int64 values of a vote, zeros by default, with a view of each section."""
 
     def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
-        """Split `values`, or new zeros, into the vote's sections; the first five have one entry per micro-batch."""
+        """Split the flat buffer of a step's all-reduce, or new zeros, into its fields; five are per micro-batch."""
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
         lengths += [size.num_row_words, size.num_experts, size.num_shards]
@@ -155,7 +156,7 @@ class _Sections:
 
 
 def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
-    """Encode this worker's ballot as int64 values, to be summed over all workers.
+    """Encode this worker's losses, counts and checksums of a step as int64 values, to be all-reduced.
 
     An overflow of the sum wraps around, which is right for bit patterns.
     """
@@ -173,7 +174,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
     sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
     sections.limbs[:] = ballot.limbs
-    sections.damages[:] = ballot.damaged_weights, ballot.damaged_copies
+    sections.damages[:] = ballot.damaged_weights, ballot.damaged_snapshots
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
     sections.expert_loads[:] = ballot.expert_loads
@@ -183,11 +184,11 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
 
 
 def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) -> Vote:
-    """Decode the sum of all ballots; raises CorruptState if a loss or gradient is missing, or there more than once."""
+    """Decode the all-reduced records of a step; raise CorruptState unless each loss and gradient counts once."""
     sections = _Sections(size, total.numpy())
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
-    damaged_weights, damaged_copies = sections.damages.tolist()
+    damaged_weights, damaged_snapshots = sections.damages.tolist()
     return Vote(
         losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
         correction=targets_per_step / weight if weight else 0.0,
@@ -195,7 +196,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         limbs=tuple(sections.limbs.tolist()),
         digests=tuple(map(unsigned, sections.digests.tolist())),
         damaged_weights=damaged_weights,
-        damaged_copies=damaged_copies,
+        damaged_snapshots=damaged_snapshots,
         fit=tuple(sections.fit.tolist()),
         renormalized_rows=tuple(sections.renormalized_rows.tolist()),
         expert_loads=tuple(sections.expert_loads.tolist()),
@@ -203,7 +204,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
 
 
 def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
-    """Raise CorruptState unless the summed ballots have each micro-batch's loss and gradients exactly once."""
+    """Raise CorruptState unless the workers together have each micro-batch's loss and gradients exactly once."""
     problems = list[str]()
 
     def check(counts: np.ndarray, wanted: int, rule: str) -> None:
@@ -263,7 +264,7 @@ def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], v
     """Move the routers' biases within `shard`, which has the elements `ranges`, to balance the experts' loads."""
     rates = stage.layers.bias_rates
     for index, (start, stop) in _row_bounds(stage, rates).items():
-        bias = stage.layers.table.parameters[index]
+        bias = stage.layers.parameter_table.parameters[index]
         change = bias_change(torch.tensor(vote.expert_loads[start:stop]), rates[index])
         bounds = [(bias.start, bias.stop)]
         parts = [change[first - bias.start : last - bias.start] for first, last in intersect(ranges, bounds)]
@@ -275,7 +276,7 @@ def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vot
     """Apply `max_norm` within `shard`, which has the elements `ranges`, to rows that any member has renormalised."""
     counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
     for index, (start, stop) in _row_bounds(stage, stage.layers.norm_limits).items():
-        parameter = stage.layers.table.parameters[index]
+        parameter = stage.layers.parameter_table.parameters[index]
         rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))
         weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
         if len(rows) and weights is not None:
@@ -286,5 +287,5 @@ def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vot
 def _row_bounds(stage: Stage, parameters: Collection[int]) -> dict[int, Range]:
     """Return, by parameter index, the range of the parameter's rows among the rows of all these parameters."""
     indices = sorted(parameters)
-    sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
+    sizes = [stage.layers.parameter_table.parameters[index].shape[0] for index in indices]
     return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

@@ -17,9 +17,9 @@ from elaswave.base import device, topology
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
 from elaswave.communicator import dynamic, guard, torch_group
-from elaswave.communicator.agreements import Merge
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.small_collectives import Merge
 from elaswave.communicator.spans import Spans, equal_spans
 from elaswave.core import collective_backend, joining
 from elaswave.engines.sharded.memory import startup_check
@@ -91,7 +91,7 @@ class MirroredGroup(Group):
         self._exchange("reduce_scatter", x)
         yield lambda out: None
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> PendingMessage:
         """Send nothing, and return a completed handle; the cost of a message is recorded in `irecv`."""
         handle = PendingMessage(self.members[dst])
         handle.done = True
@@ -107,7 +107,7 @@ class MirroredGroup(Group):
         return False
 
 
-class MirroredMesh(dynamic.Mesh):
+class MirroredMesh(dynamic.Communicator):
     """A mesh that opens no connections, and records its waits for the device."""
 
     def request_link(self, peer: str) -> None:
@@ -202,7 +202,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     replace(foreign_launcher, "refuse_separate_copies", lambda: None)  # this process stands for all
     replace(device, "choose", lambda *_: DEVICE)
     replace(dynamic, "Group", MirroredGroup)
-    replace(joining, "Mesh", MirroredMesh)
+    replace(joining, "Communicator", MirroredMesh)
     replace(joining, "SoloClient", _client_of(setup))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
@@ -220,7 +220,7 @@ def _form_process_groups_at_once() -> None:
         """Construct a process group, wait until it has formed, and tell the NCCL stand-in its members' ranks."""
         start_forming(process_group, *arguments)
         process_group.thread.join()
-        _, *others = process_group._over_links.members
+        _, *others = process_group._builtin_group.members
         process_group._backend.ranks = (0, *(int(worker_id, 16) for worker_id in others))  # ids are ranks in hex
 
     replace(torch_group, "_problem", lambda *_: "")

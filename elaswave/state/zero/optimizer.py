@@ -32,7 +32,7 @@ Views = list[tuple[nn.Parameter, dict[str, torch.Tensor]]]  # every parameter wi
 class StepsShard(Protocol):
     """An optimizer that can step a whole shard at once, without changing its input."""
 
-    def step_shard(self, before: Shard, after: Shard, stretches: Sequence[torch.Tensor], scale: float) -> None:
+    def step_shard(self, before: Shard, after: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:
         """Update a shard, see `AdamW.step_shard`. Each group has one parameter, which only holds the scalars."""
         ...
 
@@ -72,7 +72,8 @@ class ShardedOptimizer:
         allocate: (elements, dtype) -> zeroed memory.
 
     Attributes:
-        stretches: per parameter group (s, 2) int64, the (first, last) parts of the shard that belong to it; and a last
+        group_ranges: per parameter group (s, 2) int64, the (first, last) parts of the shard that belong to it; and a
+        last
             entry with frozen elements, if the model has any.
     """
 
@@ -84,6 +85,7 @@ class ShardedOptimizer:
         *,
         allocate: Callable[..., torch.Tensor] = allocate,
     ) -> None:
+        """Allocate two buffers (slots) for the shard, and make parameters that are views of its parameter groups."""
         self.rule = rule
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
@@ -97,7 +99,7 @@ class ShardedOptimizer:
             sentinel.grad = torch.zeros(1, dtype=torch.float32)
         steps_in_place = not isinstance(rule.make_optimizer([[sentinel] for sentinel in self._sentinels]), StepsShard)
         frozen_runs = [runs_in_shard(self.ranges, rule.groups.frozen)] if rule.groups.frozen else []
-        self.stretches = [
+        self.group_ranges = [
             torch.tensor(group_runs, dtype=torch.int64).view(-1, 2) for group_runs in (*runs_by_group, *frozen_runs)
         ]
         master = self._working_slots[0].tensors[MASTER]
@@ -135,7 +137,7 @@ class ShardedOptimizer:
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int | None = None) -> ShardSlot:
-        """Return the tensors and scalars of a version, by default the committed one; KeyError if it is not here."""
+        """Return the shard's state after step `version`, by default the committed one; KeyError if it is not here."""
         version = self.committed if version is None else version
         for slot in self._slots:
             if version is not None and slot.version == version:
@@ -143,20 +145,20 @@ class ShardedOptimizer:
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
     def initialise(self, master: torch.Tensor) -> None:
-        """Commit version 0: these master weights, and no optimizer state yet."""
+        """Set the state before the first step: these master weights, and no optimizer state yet."""
         slot = self.staging()
         slot.raw.zero_()
         slot.tensors[MASTER].copy_(master)
         self.adopt(0, {FRESH: True})
 
     def staging(self) -> ShardSlot:
-        """Invalidate all versions, and return the committed slot to be filled; nothing is committed until `adopt`."""
+        """Invalidate both buffers, and return one to load a state into; nothing is committed until `adopt`."""
         for slot in self._slots:
             slot.version = None
         return self._slots[self._current]
 
     def adopt(self, version: int, scalars: Scalars) -> None:
-        """Commit the state that was written into `staging()` as this version.
+        """Commit the state that was loaded into `staging()` as that of step `version`.
 
         `scalars`: the state that isn't per element, such as step counts. Raises ConfigError if they are of other
         parameter groups.
@@ -181,14 +183,14 @@ class ShardedOptimizer:
         touch_pages(self._slots[self._other].raw)
 
     def free_before(self, version: int) -> None:
-        """Free the memory of the previous version, if this is the newest one; a new slot takes none until a step."""
+        """Free the buffer with the state before step `version`, if that is the newest step."""
         if self.versions == (version, version - 1):
             self._slots[self._other] = ShardSlot(self.rule.schema.kinds, self.num_elements)
             self._views[self._other] = self._views_of(self._slots[self._other])
 
     @torch.no_grad()
     def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:
-        """Compute the next version of weights and state in the other slot, and return it; the committed one stays.
+        """Step the optimizer into the second buffer (slot), and return that; the committed state stays for a rollback.
 
         Args:
             gradient: the reduced gradient, as float32 or fixed-point sums; it is not changed.
@@ -216,12 +218,12 @@ class ShardedOptimizer:
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        """Fill the other slot by an optimizer that reads one slot and writes another; for the arguments, see `step`."""
+        """Step an out-of-place optimizer from the committed buffer into the other one; see `step` for the arguments."""
         source = self._slots[self._current].tensors
         target = self._slots[self._other].tensors
         weights = source[MASTER] if start is None else start
         before = weights, source, gradient
-        optimizer.step_shard(before, (target[MASTER], target, None), self.stretches, scale)
+        optimizer.step_shard(before, (target[MASTER], target, None), self.group_ranges, scale)
 
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
@@ -247,7 +249,7 @@ class ShardedOptimizer:
         self.select((self.committed or 0) + 1)  # the version that `step` has computed
 
     def discard(self, version: int) -> None:
-        """Drop this version if it is in the slot that isn't committed, as after a step that doesn't count."""
+        """Drop the uncommitted state of step `version`, as after a step that doesn't count."""
         slot = self._slots[self._other]
         if slot.version == version:
             slot.version = None
@@ -359,7 +361,7 @@ class DeviceOptimizer(ShardedOptimizer):
         return [ShardSlot(self.rule.schema.kinds, self.num_elements, allocate_on_device) for _ in range(2)]
 
     def on_device(self, version: int) -> ShardSlot:
-        """Return a version in the device's memory; it is copied from the host if only that has it."""
+        """Return the shard's state after step `version` on the device; it is copied there if only the host has it."""
         index = self._slots.index(super().state(version))
         on_device = self._working_slots[index]
         on_host = self._slots[index]
@@ -383,7 +385,7 @@ class DeviceOptimizer(ShardedOptimizer):
         return self._working_slots[self._slots.index(slot)]
 
     def arrival(self, slot: ShardSlot, num_weights: int | None = None) -> torch.Event | None:
-        """Return the event after which a host slot has this many weights, by default all; None if it has them."""
+        """Return the event after which a host buffer has received this many weights, by default all; None if it has."""
         arrivals = self._arrivals.get(self._slots.index(slot), [])
         wanted = self.num_elements if num_weights is None else num_weights
         return next((event for arrived, event in arrivals if arrived >= wanted), None)
@@ -403,6 +405,7 @@ class DeviceOptimizer(ShardedOptimizer):
         self._current = self._slots.index(super().state(version))
 
     def staging(self) -> ShardSlot:
+        """Wait for copies to the host, invalidate all buffers, and return a host buffer to load a state into."""
         for index, on_device in enumerate(self._working_slots):
             self._await_slot(index)
             on_device.version = None
@@ -428,7 +431,7 @@ class DeviceOptimizer(ShardedOptimizer):
         source = self._working_slots[self._current].tensors
         weights = source[MASTER] if start is None else start.to(self.device)
         before = weights, source, gradient.to(self.device, non_blocking=True)
-        optimizer.step_shard(before, (target.tensors[MASTER], target.tensors, None), self.stretches, scale)
+        optimizer.step_shard(before, (target.tensors[MASTER], target.tensors, None), self.group_ranges, scale)
         self._copy_to_host(index)
 
     def _step_in_place(
@@ -439,7 +442,7 @@ class DeviceOptimizer(ShardedOptimizer):
         self._copy_to_host(index)
 
     def _prepare_step(self) -> tuple[int, ShardSlot]:
-        """Make sure that the device has the committed version; returns the index and memory of the next one."""
+        """Make sure that the device has the committed state; return the index and buffer for the next step's state."""
         committed = self.committed
         index = self._other
         assert committed is not None

@@ -60,7 +60,7 @@ class Remap:
 
     Args:
         group: a group with all workers of the plan; every member runs its part of the plan with equal options.
-        plan: where every element comes from: the result of `layout.route`, `supply` or `addends`.
+        plan: where every element comes from: the result of `interleaved_layout.route`, `supply` or `addends`.
         sources: what this worker has, such as old shards at the agreed version, by `Transfer.shard`; it must not change
             until everything has been sent.
         kinds: tensors to move, and their dtype in messages. Tensors of another dtype are rounded once at the source,
@@ -68,7 +68,7 @@ class Remap:
         add: add to the target instead of overwriting it; then an element may come from several sources. Values already
             in the target count, so the plan must not contain them. Floats are added in the order in which the plan
             first names their sources.
-        patient: let messages of other tags pass, see `Group.isend`.
+        low_priority: let messages of other tags overtake these, see `Group.isend`.
         tag: the tag of the messages; must differ between concurrent plans.
     """
 
@@ -81,16 +81,17 @@ class Remap:
         *,
         kinds: Mapping[str, torch.dtype] | None = None,
         add: bool = False,
-        patient: bool = False,
+        low_priority: bool = False,
         tag: int = TAG,
     ) -> None:
+        """Pick this worker's sends and receives from the `plan` of a resharding; nothing is posted yet."""
         self._group = group
         self._own_id = group.members[group.rank]
         self._plan = plan
         self._sources = {shard: _IndexedPart(part) for shard, part in sources.items()}
         self._target = _IndexedPart(target)
         self._adds = add
-        self._is_patient = patient
+        self._is_low_priority = low_priority
         self._tag = tag
         dtypes = {name: tensor.dtype for name, tensor in target.tensors.items()} if kinds is None else kinds
         self._kinds = dict(sorted(dtypes.items()))
@@ -142,12 +143,13 @@ class Remap:
 
     def send(self) -> None:
         self._sends += [
-            self._group.isend(message, peer, self._tag, patient=self._is_patient) for peer, message in self._packed
+            self._group.isend(message, peer, self._tag, low_priority=self._is_low_priority)
+            for peer, message in self._packed
         ]
         self._packed = []
 
     def local_copies(self) -> list[Callable[[], object]]:
-        """Return functions that copy local data, piece by piece; they need no messages."""
+        """Return functions that copy, piece by piece, the parts of the new shard that this worker has already."""
         copies: list[Callable[[], object]] = []
         for run in self._local_runs():
             for start in range(0, run.size, PIECE_ELEMENTS):

@@ -1,11 +1,11 @@
 """Sends activations and their gradients from device to device by NCCL; only headers use the built-in transport.
 
-All share one communicator, on which a member's transfers run one after another. It posts them in the order of
+All share one NCCL communicator, on which a member's transfers run one after another. It posts them in the order of
 `planner.timetable.transfer_order`, each as soon as it can, on a stream beside the one that computes.
 
 An aborted transfer looks complete, even to a receiver that knows of no failure yet. So a digest travels with each, and
-the host compares it before anything is computed from the tensors. As over the links, all that a stage has computed
-when a member is lost is right, and can be kept.
+the host compares it before anything is computed from the tensors. As over the built-in transport, all that a stage has
+computed when a member is lost is right, and can be kept.
 
 A wrong digest counts as an error of NCCL. Until NCCL has formed, for the rest of an interrupted step, and with other
 `elasticity.collectives`, the tensors go through pinned host memory and the built-in transport, with the same bits. The
@@ -116,11 +116,11 @@ class DeviceMessages:
         return message.tensors, message.takes_gradient
 
     def finish(self) -> None:
-        """Wait for all transfers, so that none runs beside an operation of another communicator."""
+        """Wait for all transfers, so that none runs beside an operation of another NCCL communicator."""
         self._wait_until(lambda: not (self._unposted or self._posted))
 
     def progress(self) -> None:
-        """Post what is next, and check what has arrived; doesn't wait."""
+        """Post the next sends and receives in their fixed order, and verify those that have arrived; doesn't wait."""
         while self._unposted and self._can_post(self._unposted[0]):
             message = self._unposted.popleft()
             with self._stream:
@@ -161,9 +161,9 @@ class DeviceMessages:
         shapes, message.takes_gradient = decode_header(message.header)
         message.tensors = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
         tensors = [*map(flat, message.tensors)]
-        announced = torch.empty(1, dtype=torch.int64, device=device)
-        self._launch([], _as_bytes(message.peer, [*tensors, announced]))
-        message.digests = begin_to_fetch(torch.cat([announced, self._digest(tensors, message.header)]))
+        sent_digest = torch.empty(1, dtype=torch.int64, device=device)
+        self._launch([], _as_bytes(message.peer, [*tensors, sent_digest]))
+        message.digests = begin_to_fetch(torch.cat([sent_digest, self._digest(tensors, message.header)]))
 
     def _launch(self, sends: Messages, receives: Messages) -> None:
         """Start sends and receives; if the backend fails, interrupt the attempt on all members."""
@@ -188,14 +188,14 @@ class DeviceMessages:
     def _accept(self, message: Message) -> None:
         """Mark a received message as arrived; interrupt the attempt if its digest is wrong."""
         assert message.digests is not None
-        announced, found = message.digests.tolist()
-        if announced != found:
+        sent_digest, computed = message.digests.tolist()
+        if sent_digest != computed:
             self._interrupt(RuntimeError("tensors from another stage have arrived with a wrong digest"))
         self._arrived[message.tag] = message
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
         """Keep the transfers going until `done` is true; interrupt the attempt on all members at a timeout."""
-        mesh = self._group.mesh
+        communicator = self._group.communicator
 
         def is_done() -> bool:
             self.progress()
@@ -206,18 +206,18 @@ class DeviceMessages:
 
         # A worker that reports a wait isn't taken for hung, so it reports none while its own device is busy.
         while not (is_done() or self._last_computed is None or self._last_computed.query()):
-            mesh.poll(POLL_MAX_S)
+            communicator.poll(POLL_MAX_S)
         try:
-            mesh.wait(is_done, what=lambda: "a transfer between stages", needs=self._awaited_workers)
+            communicator.wait(is_done, what=lambda: "a transfer between stages", needs=self._awaited_workers)
         except DeadlineExceeded as error:  # the built-in transport may still work
             self._interrupt(error)
 
     def _watch_oldest(self) -> None:
-        """Have the mesh wake up when the oldest posted transfer is finished."""
+        """Have the communicator's waits wake up when the oldest posted transfer has finished on the device."""
         if self._posted and not (oldest := self._posted[0]).is_watched:
             assert oldest.finished is not None
             oldest.is_watched = True
-            self._group.mesh.watch_device(oldest.finished)
+            self._group.communicator.watch_device(oldest.finished)
 
     def _awaited_workers(self) -> list[str]:
         """Return the id of the peer of the oldest unfinished transfer, in a list."""

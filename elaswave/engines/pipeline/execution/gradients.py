@@ -13,7 +13,7 @@ import torch
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.ranges import Range, ranges_of
-from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets, BucketSpan
 from elaswave.errors import NumericsError
 from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader
@@ -69,13 +69,14 @@ class StageGradients:
     def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
         """Return whether the memory of a bucket's gradient sums is still needed with the new `buckets`.
 
-        If this worker loses the bucket, the sums that it has computed in it go to `set_aside`, for their new owners.
+        If this worker loses the bucket, the sums of each unit (layer or tied weight) that it has computed go to
+        `set_aside`, for their new owners.
         """
         if key in buckets.keys:
             return True
         computed = set().union(*self.summed_layers.values())
-        users = self.buckets.table.users
-        touched = [unit for unit in key if not computed.isdisjoint(users[unit])]
+        layers_by_unit = self.buckets.parameter_table.layers_by_unit
+        touched = [unit for unit in key if not computed.isdisjoint(layers_by_unit[unit])]
         for unit in touched:
             span = self.buckets.of_unit(unit)
             part = accumulator.buffer[span.start : span.stop]
@@ -97,7 +98,7 @@ class StageGradients:
         self.forget_records()
 
     def forget_records(self) -> None:
-        """Discard the records after a commit; `begin` clears the sums."""
+        """Forget the step's losses, and which micro-batches were summed, after a commit; `begin` clears the sums."""
         self.losses = {}
         self.counts = {}
         self.summed_layers = {}

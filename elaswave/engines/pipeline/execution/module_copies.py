@@ -1,4 +1,4 @@
-"""Copies of listed modules for computation: they have their own modes, buffers and attributes, but share all hooks."""
+"""Copies of the script's modules for computation: they have their own modes, buffers and attributes, but its hooks."""
 
 import copy
 import hashlib
@@ -30,11 +30,11 @@ HOOKS = (
 
 
 ABSENT = "_elaswave_absent"
-"""Name of the attribute that marks a listed module of which this worker lacks some weights; a copy for computation
+"""Name of the attribute that marks a script's module of which this worker lacks some weights; a copy for computation
 doesn't have it."""
 
 
-class ListedLayer(NamedTuple):
+class ScriptLayer(NamedTuple):
     """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`."""
 
     module: nn.Module
@@ -165,7 +165,7 @@ def _is_in_place(func: Any) -> bool:
     return name.endswith("_") and not name.endswith("__") and func not in _METADATA_OPERATIONS
 
 
-class ListedModules:
+class ScriptModules:
     """The layers that the script has listed as modules, not as LayerSpecs, by number.
 
     The script's initial values, which may differ between workers at first, are kept until the job has committed a step,
@@ -176,14 +176,15 @@ class ListedModules:
         loaded_weights: the weights that `load_state_dict` gave for layers without a module, by index of the parameter.
     """
 
-    def __init__(self, layers: Mapping[int, ListedLayer], names: Sequence[str]) -> None:
+    def __init__(self, layers: Mapping[int, ScriptLayer], names: Sequence[str]) -> None:
+        """Keep the layers that the script has passed as modules, by their number in the model."""
         self.modules = {number: layer.module for number, layer in layers.items()}
         self.originals = {number: layer.originals for number, layer in layers.items()}
         self._names = names
         self._frozen_digests: dict[int, str] | None = None
         self.loaded_weights: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
-        self._has_begun = False
+        self._has_committed_step = False
 
     def parameters(self) -> list[nn.Parameter]:
         by_id = {id(parameter): parameter for module in self.modules.values() for parameter in module.parameters()}
@@ -191,14 +192,14 @@ class ListedModules:
 
     def keep_initial(self) -> None:
         """Hold on to the script's initial weights before training replaces them, as an early failure needs them."""
-        if not self._initial and not self._has_begun:
+        if not self._initial and not self._has_committed_step:
             self._initial = {id(parameter): parameter.data for parameter in self.parameters()}
 
     def forget_initial(self) -> None:
         """Free the initial weights once a step is committed, as no recovery goes back to them any more."""
         self._initial = {}
         self.loaded_weights = {}
-        self._has_begun = True
+        self._has_committed_step = True
 
     def initial_values(self, parameter: nn.Parameter) -> torch.Tensor:
         """Return the script's initial values of a parameter; writing into them changes what the job starts with."""
@@ -213,6 +214,7 @@ class ListedModules:
         }
 
     def persistent_buffers(self) -> dict[str, torch.Tensor]:
+        """Return the buffers that belong in a state dict, by their names in checkpoints."""
         kept = {
             f"{self._names[number]}.{path + '.' if path else ''}{name}"
             for number, module in self.modules.items()
@@ -303,7 +305,7 @@ class ChangeWatch:
         self._parameter_versions: list[int] = []
 
     def begin(self) -> None:
-        """Count a forward pass; if it is to be checked fully, remember large buffers and parameters for `end`."""
+        """Count a forward pass; in some passes, save buffers and parameter versions, which `end` compares."""
         self._num_passes += 1
         if self._checks_fully():
             self._large_before = [bytes_of(buffer).clone() for buffer, _ in self._large]

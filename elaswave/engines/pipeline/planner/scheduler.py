@@ -4,9 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import IntEnum
-from functools import lru_cache
-from itertools import accumulate, chain, pairwise, product, repeat
+from itertools import chain, product, repeat
 
 from elaswave.base.formatting import number_ranges
 from elaswave.base.plugins import Registry
@@ -14,109 +12,35 @@ from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
 from elaswave.engines.pipeline.planner import microbatch_resharding
-from elaswave.engines.pipeline.planner.microbatch_resharding import Groups, assign, pass_costs, route
-from elaswave.engines.pipeline.planner.plan import (
+from elaswave.engines.pipeline.planner.microbatch_resharding import ByStage, assign, pass_costs
+from elaswave.engines.pipeline.planner.pipeline_resharding import (
     NO_MEMORY_LIMIT,
-    PASSES,
+    CutKind,
     MemoryLimit,
-    Plan,
-    Task,
-    buckets,
-    by_team,
-    cut,
-    fluid_cuts,
+    cuts_of,
+    fastest_cut_kind,
+    layers_held_by_stages,
     memory_limit_of,
-    prefix_sums,
 )
-from elaswave.engines.pipeline.planner.timetable import end_of, step_time_function, timetable
+from elaswave.engines.pipeline.planner.plan import Plan, Task, buckets, by_team, prefix_sums
+from elaswave.engines.pipeline.planner.timetable import make_timetable, step_time_function
 from elaswave.errors import ConfigError
 
-LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
+SEGMENTS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
 WORTH_MOVING = 0.995  # workers move to another replica only if the step then takes less than this share of its duration
 EXCHANGES_MAX = 2  # how many single micro-batches move from the last team to the first one
-SHAPES_KEPT = 256
 TEAMS_SHOWN_MAX = 8  # in the reason of a plan
 VARIANTS_SHOWN_MAX = 3
-
-Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of layers
-
-
-class CutKind(IntEnum):
-    """The ways in which a team can cut its layers into stages."""
-
-    WHOLE = 0  # whole layers, in proportion to the members of each stage
-    EARLY = 1  # the same, but allowing for the time in which the pipeline fills and drains
-    FLUID = 2  # fractions of layers: cuts differ per micro-batch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Division:
     """The tasks of a step, and the members that compute them; `layers` are per team and stage."""
 
-    teams: tuple[Groups, ...]
-    layers: tuple[Groups, ...]
+    teams: tuple[ByStage, ...]
+    layers: tuple[ByStage, ...]
     tasks: tuple[Task, ...]
     speeds: tuple[float, ...] = ()  # see `Plan.speeds`
-
-
-@lru_cache(maxsize=SHAPES_KEPT)
-def cuts_of(
-    capacities: tuple[float, ...],
-    count: int,
-    parallel: Parallelism,
-    costs: tuple[float, ...],
-    kind: CutKind,
-    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
-) -> Cuts:
-    """Return the cut, the bounds of the stages' layers, for each of a team's `count` micro-batches.
-
-    Stages get layers in proportion to their `capacities`. There is at least one cut, even if `count` is 0. Memory is
-    not checked for fractional cuts.
-    """
-    chunks = capacities * parallel.virtual_stages
-    count = max(count, 1)
-    if kind is CutKind.FLUID:
-        return fluid_cuts(costs, chunks, count)
-    # A stage waits for the layers before it while the pipeline fills, and without a split backward also while it
-    # drains.
-    delaying_passes = 1 if parallel.schedule is Schedule.SPLIT else 2
-    delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
-    limit = memory_limit.limit_bytes / parallel.virtual_stages
-    bounds = cut(
-        costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
-    )
-    return (bounds,) * count
-
-
-def _layers_by_stage(cuts: Cuts, num_stages: int) -> Groups:
-    """Return the layers that each stage must hold: all that it computes in any of these cuts."""
-    layers_by_stage: list[set[int]] = [set() for _ in range(num_stages)]
-    for bounds in set(cuts):
-        for chunk, (start, stop) in enumerate(pairwise(bounds)):
-            layers_by_stage[chunk % num_stages].update(range(start, stop))
-    return tuple(tuple(sorted(layers)) for layers in layers_by_stage)
-
-
-@lru_cache(maxsize=SHAPES_KEPT)
-def _best_cut(
-    sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], memory_limit: MemoryLimit
-) -> tuple[float, CutKind]:
-    """Return when a team finishes `count` micro-batches with its fastest kind of cut, and that kind.
-
-    `sizes` has the number of members at each stage. The time is infinite if no cut fits.
-    """
-    candidates = [(math.inf, CutKind.WHOLE)]
-    stages = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
-    for kind in CutKind if count else ():
-        try:
-            cuts = cuts_of(sizes, count, parallel, costs, kind, memory_limit)
-        except ConfigError:
-            continue
-        layers = _layers_by_stage(cuts, len(sizes))
-        if all(layers) and memory_limit.holds(layers):  # a share below one layer may leave a stage without any
-            tasks = route(cuts, stages, costs)
-            candidates.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
-    return min(candidates) if count else (0.0, CutKind.WHOLE)
 
 
 def divide(
@@ -126,19 +50,24 @@ def divide(
     num_micro_batches: int,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
-    """Return the division of the work that gives the shortest step, for members of equal speed."""
+    """Divide workers of equal speed into pipelines (teams), and the layers and micro-batches among them.
+
+    Several groupings are simulated, and the one with the shortest step is returned.
+    """
     single_team = microbatch_resharding.one_team(ranks, parallel.stages)
     if not parallel.fluid:
         return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
 
-    def best_cut(team: Groups, count: int) -> tuple[float, CutKind]:
-        return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
+    def best_cut(team: ByStage, count: int) -> tuple[float, CutKind]:
+        return fastest_cut_kind(
+            tuple(len(members) for members in team if members), count, parallel, costs, memory_limit
+        )
 
-    is_too_large = num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX
+    is_too_large = num_micro_batches * parallel.stages > SEGMENTS_SIMULATED_MAX
     # Each grouping into teams wins only if its time is below the best one so far times its factor.
     candidates = [
         (microbatch_resharding.replica_teams(ranks, parallel.stages), 1.0),
-        *((teams, WORTH_MOVING) for teams in microbatch_resharding.lending_teams(ranks, parallel.stages)),
+        *((teams, WORTH_MOVING) for teams in microbatch_resharding.regrouped_teams(ranks, parallel.stages)),
         (single_team, 1.0),
     ]
     chosen = None
@@ -146,7 +75,7 @@ def divide(
     for teams, share_to_beat in candidates:
         if teams == single_team and is_too_large and chosen is not None:
             continue
-        shares, end = _shares(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
+        shares, end = _share_micro_batches(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
         if end < best_end * share_to_beat:
             chosen = (teams, shares)
             best_end = end
@@ -157,10 +86,10 @@ def divide(
     return _make_division(parallel, costs, teams, shares, kinds, memory_limit)
 
 
-def _shares(
-    teams: Sequence[Groups], num_micro_batches: int, end_of_team: Callable[[Groups, int], float]
+def _share_micro_batches(
+    teams: Sequence[ByStage], num_micro_batches: int, end_of_team: Callable[[ByStage, int], float]
 ) -> tuple[tuple[int, ...], float]:
-    """Share the micro-batches between teams; return each team's number, and the time when the last finishes.
+    """Share the micro-batches between pipelines (teams); return each one's number, and when the last finishes.
 
     Shares start in proportion to the teams' sizes. `end_of_team` predicts a team's time for a number of them.
     """
@@ -186,24 +115,24 @@ def _shares(
 def _make_division(
     parallel: Parallelism,
     costs: tuple[float, ...],
-    teams: tuple[Groups, ...],
+    teams: tuple[ByStage, ...],
     shares: Sequence[int],
     kinds: Sequence[CutKind],
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
     weights: Sequence[float] | None = None,
     speeds: Sequence[float] | None = None,
 ) -> Division:
-    """Cut the layers of each team, and assign its share of the micro-batches to its members.
+    """Cut the layers of each pipeline (team) into stages, and assign its micro-batches to its workers.
 
     Stages get layers in proportion to their members, or to the sums of their `weights`.
     """
     all_layers = ((0, len(costs)),)
     tasks = list[Task]()
-    layers = list[Groups]()
-    for team, ids, kind in zip(teams, microbatch_resharding.deal_ids(shares), kinds, strict=True):
+    layers = list[ByStage]()
+    for team, ids, kind in zip(teams, microbatch_resharding.micro_batches_by_team(shares), kinds, strict=True):
         capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
         cuts = cuts_of(capacities, len(ids), parallel, costs, kind, memory_limit)
-        layers.append(_layers_by_stage(cuts, len(team)))
+        layers.append(layers_held_by_stages(cuts, len(team)))
         paths = [microbatch_resharding.path_through(bounds, len(team)) for bounds in cuts]
         tasks += assign(zip(ids, paths, repeat(all_layers)), team, costs, speeds)
     tasks.sort(key=lambda task: task.micro_batch)
@@ -213,7 +142,7 @@ def _make_division(
 # A slow member has less capacity: either its stage gets fewer layers, or it gets fewer micro-batches of its stage.
 # Each step is simulated to find out which is better, and how to cut the layers.
 
-UNEVEN_LEGS_SIMULATED_MAX = 2048  # larger steps are compared by the work of the busiest member
+UNEVEN_SEGMENTS_SIMULATED_MAX = 2048  # larger steps are compared by the work of the busiest member
 
 
 def divide_unevenly(
@@ -225,7 +154,7 @@ def divide_unevenly(
     message: float,
     memory_limit: MemoryLimit,
 ) -> Division:
-    """Try several divisions for members of different speeds, and return the one with the shortest step.
+    """Divide layers and micro-batches among workers of different speeds, in the way with the shortest step.
 
     Considering speeds never makes a step longer.
     """
@@ -252,13 +181,17 @@ def divide_unevenly(
     return min((replace(division, speeds=order) for division in candidates for order in orders), key=step_end)
 
 
-def _uneven_shares(teams: Sequence[Groups], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
-    """Return the ways to try for sharing the micro-batches between teams with members of different speeds.
+def _uneven_shares(teams: Sequence[ByStage], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
+    """Return the ways to try for sharing the micro-batches between pipelines whose workers differ in speed.
 
     One goes by the members' speeds, and one by their squares, as a straggler also widens pipeline bubbles.
     """
-    paces = ([1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2))
-    return sorted({microbatch_resharding.team_shares(num_micro_batches, team_paces) for team_paces in paces})
+    times_per_micro_batch = (
+        [1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2)
+    )
+    return sorted(
+        {microbatch_resharding.team_shares(num_micro_batches, team_times) for team_times in times_per_micro_batch}
+    )
 
 
 def _gives_layers_to_all(division: Division) -> bool:
@@ -277,26 +210,26 @@ def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdow
 def _step_end(
     parallel: Parallelism,
     costs: Sequence[float],
-    teams: Sequence[Groups],
+    teams: Sequence[ByStage],
     tasks: Sequence[Task],
     planned_speeds: Sequence[float],
     speeds: Sequence[float],
     message: float,
 ) -> float:
-    """Return when the last team finishes; for a step too large to simulate, the work of the busiest member.
+    """Simulate a step, and return when its last pipeline finishes; if it is too large, the busiest worker's time.
 
     Operations are ordered for the `planned_speeds`, and computed at `speeds`.
     """
-    if sum(len(task.legs) for task in tasks) > UNEVEN_LEGS_SIMULATED_MAX:
+    if sum(len(task.segments) for task in tasks) > UNEVEN_SEGMENTS_SIMULATED_MAX:
         return _work_of_busiest(tasks, costs, speeds)
     team_of = {member: number for number, team in enumerate(teams) for stage in team for member in stage}
     slowdowns = [1 / speed for speed in speeds]
     ends = [0.0]
     for stages, team_tasks in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
-        table = timetable(
+        timetable = make_timetable(
             team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages, planned_speeds
         )
-        ends.append(step_time_function(table, team_tasks, costs, message)(slowdowns))
+        ends.append(step_time_function(timetable, team_tasks, costs, message)(slowdowns))
     return max(ends)
 
 
@@ -305,8 +238,8 @@ def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequ
     cost_below = prefix_sums(costs)
     loads = [0.0] * len(speeds)
     for task in tasks:
-        for leg in task.legs:
-            loads[leg.member] += sum(pass_costs(leg.start, leg.stop, task.missing, cost_below))
+        for segment in task.segments:
+            loads[segment.member] += sum(pass_costs(segment.start, segment.stop, task.missing, cost_below))
     return max(load / speed for load, speed in zip(loads, speeds, strict=True))
 
 
@@ -397,7 +330,7 @@ def describe_changes(previous: View | None, view: View) -> str:
     return f"{', '.join(changes) or 'same members'}: "
 
 
-def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
+def _describe_work(division: Division, stages: ByStage, layers: Sequence[tuple[int, ...]]) -> str:
     """Say how workers, layers and micro-batches are divided among the stages, for a plan's reason."""
     num_tasks = len(division.tasks)
     counts = _micro_batch_counts(division.tasks, len(layers))
@@ -429,14 +362,14 @@ def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
 
 
 def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
-    """Return the number of micro-batches of each member.
+    """Return the number of micro-batches of each worker.
 
-    Tasks that share their legs are counted together, as a large plan has few different ones.
+    Tasks with the same path through the workers are counted together, as a large plan has few different paths.
     """
     counts = [0] * num_members
-    legs_by_identity = {id(task.legs): task.legs for task in tasks}
-    for identity, count in Counter(id(task.legs) for task in tasks).items():
-        for member in {leg.member for leg in legs_by_identity[identity]}:
+    segments_by_identity = {id(task.segments): task.segments for task in tasks}
+    for identity, count in Counter(id(task.segments) for task in tasks).items():
+        for member in {segment.member for segment in segments_by_identity[identity]}:
             counts[member] += count
     return counts
 

@@ -58,7 +58,7 @@ class Collectives(EngineComponent):
         engine = self._engine
         engine.standby_swap.has_communicated |= not self._loop.status.is_computing
         spans_all_workers = engine.grid.stride(axes)[0] == engine.grid.size
-        return self._loop.workers.group if spans_all_workers else self._member.mesh.group(axes)
+        return self._loop.workers.group if spans_all_workers else self._member.communicator.group(axes)
 
     def backend_groups(self) -> list[Group]:
         """Return the groups of workers for which the collective backend, such as NCCL, needs a communicator."""

@@ -152,7 +152,7 @@ class ShardedGradients(Gradients):
         """Checksum the gradients of a batch that the determinism check runs twice; clear them for the second run."""
         super().remember_first_computation()
         assert self.sharded_sums is not None
-        self._determinism_digests = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
+        self._determinism_digests = [self.sharded_sums.start_digests(self._engine.member.communicator.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
     def compare_computations(self, *, defers: bool = False) -> None:
@@ -162,7 +162,7 @@ class ShardedGradients(Gradients):
         """
         assert self.sharded_sums is not None
         if len(self._determinism_digests) == 1:
-            self._determinism_digests.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
+            self._determinism_digests.append(self.sharded_sums.start_digests(self._engine.member.communicator.read))
         super().compare_computations(defers=defers)
 
     def pending_reads(self) -> list[PendingRead]:

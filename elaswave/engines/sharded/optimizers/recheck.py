@@ -98,7 +98,7 @@ class OptimizerRecheck:
 
         `parameters`: by rank of their owner, then by number. `faulty_workers` compares the digests of all workers.
         """
-        digests = Digests(self._engine.member.mesh.read)
+        digests = Digests(self._engine.member.communicator.read)
         self._checked_steps.append(([*parameters], digests))
         for owner, owner_parameters in parameters.items():
             add_digest(digests, (owner, "inputs"), optimizer, owner_parameters, with_gradients=True)

@@ -101,7 +101,7 @@ class AsyncCopy:
         self._local_shards = local_shards
         self._holders = holders
         self._copies = copies
-        self._digests = Digests(engine.member.mesh.read) if is_checked else None
+        self._digests = Digests(engine.member.communicator.read) if is_checked else None
         self._device = engine.member.device
         self._computing_stream = torch.accelerator.current_stream()
         largest_bytes = largest_shard(snapshot.tensor_infos, snapshot.grid.replica_size)

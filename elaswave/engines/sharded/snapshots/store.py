@@ -255,7 +255,7 @@ class SnapshotStore:
         Usually the vote after the next step's batches does this waiting.
         """
         assert self.async_copy is not None
-        finish_reads(self.async_copy.pending_reads(), self._engine.member.mesh.read)
+        finish_reads(self.async_copy.pending_reads(), self._engine.member.communicator.read)
         self._engine.confirm_results()
         return self.note_arrival()
 

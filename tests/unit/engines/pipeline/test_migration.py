@@ -1,4 +1,4 @@
-"""A shard arrives behind the training: taken in when it is there, waited for when it is needed, and once."""
+"""A shard migrates in the background: it is unpacked when it arrives, and waited for only when it is needed."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -8,14 +8,14 @@ import pytest
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.engines.pipeline.migration import Migration, make_thread
+from elaswave.engines.pipeline.migration import Migration, MigrationState, make_thread
 from elaswave.errors import PeerLost
 
 VERSION = 4
 
 
-class Arrival:
-    """Something on its way, which somebody may be lost over."""
+class FakeRemap:
+    """A transfer that logs its calls; with `lost`, a peer fails while it is waited for."""
 
     def __init__(self, log: list[str], name: str, *, lost: bool = False) -> None:
         self.is_ready, self.is_contiguous, self.bytes_received = False, False, 100
@@ -47,8 +47,8 @@ class Arrival:
         self._log.append(f"take {self._name}")
 
 
-class Held:
-    """A layout that writes down what is done with it."""
+class FakeShards:
+    """A worker's new shards, which log what is done with them."""
 
     def __init__(self, log: list[str]) -> None:
         self.index = 3
@@ -56,7 +56,7 @@ class Held:
         self.optimizer = SimpleNamespace(
             adopt=lambda version, scalars: log.append(f"adopt {version} {scalars}"), state=lambda: "state"
         )
-        self.pool = SimpleNamespace(start_state=lambda state, skipped: log.append(f"copy {state}"))
+        self.snapshots = SimpleNamespace(start_state=lambda state, skipped: log.append(f"copy {state}"))
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
         return [self.memory.zero_]
@@ -72,15 +72,15 @@ def log() -> list[str]:
 
 @pytest.fixture
 def thread():
-    with make_thread() as one:
-        yield one
+    with make_thread() as executor:
+        yield executor
 
 
 def migration(
     log: list[str], thread: Any, *, shards: Any = None, sums: Any = None, extra: torch.Tensor | None = None
 ) -> Migration:
     scalars = {"step": 4.0} if shards else None
-    return Migration(Held(log), VERSION, thread, scalars, shards, sums, extra)  # type: ignore[arg-type]
+    return Migration(FakeShards(log), VERSION, thread, scalars, shards, sums, extra)  # type: ignore[arg-type]
 
 
 BEGUN = ["ask for shards", "pack shards", "keep shards", "send shards"]
@@ -95,43 +95,52 @@ def go_on_until(moving: Migration, log: list[str], last: str) -> None:
 
 
 def test_what_has_not_arrived_is_not_waited_for_between_operations(thread, log):
-    shards = Arrival(log, "shards")
+    shards = FakeRemap(log, "shards")
     moving = migration(log, thread, shards=shards)
     moving.progress()
     for last in ("send shards", "keep shards"):
         go_on_until(moving, log, last)
     assert sorted(log) == sorted(BEGUN)
-    assert (moving.digest, moving.is_pending) == (0, True)
+    assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)
     shards.is_ready = True
     go_on_until(moving, log, "copy state")
     assert log[-3:] == TAKEN
     assert moving.digest == 3004
-    assert moving.is_pending, "only a vote proves that all shards are there"
+    assert moving.state is MigrationState.ARRIVED, "only a vote verifies that all shards are there"
 
 
 def test_what_needs_no_packing_is_sent_without_the_background_thread(thread, log):
-    shards = Arrival(log, "shards")
+    shards = FakeRemap(log, "shards")
     shards.is_contiguous = True
     thread.shutdown()
     migration(log, thread, shards=shards).progress()
     assert log == ["ask for shards", "pack shards", "send shards"]
 
 
+def test_a_thread_that_packs_at_once_is_not_overwritten_by_the_main_one(thread, log):
+    eager = SimpleNamespace(submit=lambda task: (future := thread.submit(task), future.result())[0])
+    moving = migration(log, eager, shards=FakeRemap(log, "shards"))
+    moving.progress()
+    assert moving.state is MigrationState.PACKED
+
+
 def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
     """A step may end right after the shard has arrived, and would then wait for the kernel."""
-    moving = migration([], thread, shards=Arrival([], "shards"))
+    moving = migration([], thread, shards=FakeRemap([], "shards"))
     for _ in range(2):
         moving.progress()
     thread.shutdown()
     assert moving._new_shards.memory.tolist() == [0.0] * 4
 
 
-def test_it_arrives_once(thread, log):
-    moving = migration(log, thread, shards=Arrival(log, "shards"))
+def test_a_shard_is_transferred_once_and_stays_verified(thread, log):
+    moving = migration(log, thread, shards=FakeRemap(log, "shards"))
     moving.progress()
-    for _ in range(2):
+    for state in (MigrationState.ARRIVED, MigrationState.VERIFIED):
         moving.finish()
         moving.progress()
+        assert moving.state is state
+        moving.mark_verified()
     assert sorted(log) == sorted([*BEGUN, *TAKEN])
     assert log[-3:] == TAKEN
 
@@ -144,7 +153,7 @@ def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread, log):
     assert moving.waited_s > 0
 
 
-def test_a_layout_that_was_filled_at_once_is_only_copied(thread, log):
+def test_a_shard_that_is_filled_already_only_sends_its_snapshots(thread, log):
     moving = migration(log, thread)
     moving.progress()
     moving.progress()
@@ -154,17 +163,17 @@ def test_a_layout_that_was_filled_at_once_is_only_copied(thread, log):
 
 
 def test_after_a_loss_nothing_has_arrived(thread, log):
-    moving = migration(log, thread, shards=Arrival(log, "shards", lost=True))
+    moving = migration(log, thread, shards=FakeRemap(log, "shards", lost=True))
     moving.progress()
     with pytest.raises(PeerLost):
         moving.finish()
     moving.abandon()
     assert not set(log) & set(TAKEN)
-    assert (moving.digest, moving.is_pending) == (0, True)
+    assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)
 
 
 def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread, log):
-    moving = migration(log, thread, sums=Arrival(log, "sums"), extra=torch.tensor([1, 2]))
+    moving = migration(log, thread, sums=FakeRemap(log, "sums"), extra=torch.tensor([1, 2]))
     assert moving.bytes_received == 100
     taken = moving.take_sums()
     assert taken.tolist() == [1, 2]

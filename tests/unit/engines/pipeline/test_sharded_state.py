@@ -1,5 +1,6 @@
 """What all members show in votes and commits is compared with what was committed; damage that comes back ends a job."""
 
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -7,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from elaswave.config import Snapshot
+from elaswave.engines.pipeline.migration import Migration, MigrationState
 from elaswave.engines.pipeline.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
 from elaswave.engines.pipeline.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
@@ -15,28 +17,29 @@ from elaswave.state.numerics.digests import combine
 STEP, DIGESTS, ARRIVED, UNITS = 3, (11, 12), 555, (21, 22)
 
 
-class Held:
+class FakeShards:
     """A layout whose digests are told to it."""
 
-    def __init__(self, number: int, *, whole: bool = False, copies: int = 0) -> None:
-        self.layout_number, self.is_proved, self.index = number, whole, 0
+    def __init__(self, number: int, *, is_verified: bool = False, copies: int = 0) -> None:
+        self.layout_number, self.is_verified, self.index = number, is_verified, 0
         self.digests: dict[int, tuple[int, ...]] = {}
         self._copies = copies
         self.optimizer = SimpleNamespace(commit=Mock())
-        self.pool = SimpleNamespace(stop_transfer=Mock())
+        self.snapshots = SimpleNamespace(stop_transfer=Mock())
 
     def record_digests(self, version: int, digests: Any) -> None:
         self.digests[version] = tuple(digests)
 
-    def damaged_copies(self, version: int) -> list[int]:
+    def damaged_snapshots(self, version: int) -> list[int]:
         return list(range(self._copies))
 
 
 def entered(
     state: ShardedState, number: int = 5, *, pending: bool = True, copies: int = 0, source: Any = None
 ) -> tuple[Any, Any]:
-    held: Any = Held(number, whole=not pending, copies=copies)
-    moving: Any = SimpleNamespace(is_pending=pending, digest=ARRIVED, abandon=Mock())
+    held: Any = FakeShards(number, is_verified=not pending, copies=copies)
+    moving: Any = Mock(state=MigrationState.ARRIVED if pending else MigrationState.VERIFIED, digest=ARRIVED)
+    moving.mark_verified = partial(Migration.mark_verified, moving)
     state.enter(held, moving, combine(DIGESTS), UNITS, source)
     if not pending:
         held.record_digests(STEP, DIGESTS)
@@ -44,7 +47,7 @@ def entered(
 
 
 def vote(digests: tuple[int, ...] = DIGESTS, weights: int = 0, copies: int = 0) -> Vote:
-    found: Any = SimpleNamespace(digests=digests, damaged_weights=weights, damaged_copies=copies)
+    found: Any = SimpleNamespace(digests=digests, damaged_weights=weights, damaged_snapshots=copies)
     return found
 
 
@@ -52,35 +55,35 @@ def finished(*, spoiled: bool = False) -> CommitReport:
     return CommitReport(is_writing=False, was_damaged=spoiled, mhz=1000)
 
 
-def test_a_vote_proves_a_layout_whole_once():
+def test_a_vote_verifies_a_layout_once():
     state = ShardedState(Snapshot())
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
     state.check_vote(STEP, vote())
-    assert (held.is_proved, moving.is_pending, held.digests[STEP]) == (True, False, DIGESTS)
+    assert (held.is_verified, moving.state, held.digests[STEP]) == (True, MigrationState.VERIFIED, DIGESTS)
     assert state.arrived_digest == 0
     state.check_vote(STEP, vote((0, 0)))
 
 
-def test_what_was_not_sent_does_not_make_a_layout_whole():
+def test_a_wrong_digest_leaves_a_layout_unverified():
     state = ShardedState(Snapshot())
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
         state.check_vote(STEP, vote((11, 13)))
-    assert (held.is_proved, moving.is_pending) == (False, True)
+    assert (held.is_verified, moving.state) == (False, MigrationState.ARRIVED)
 
 
 @pytest.mark.parametrize(
     ("told", "what"), [(vote(weights=2), "2 units"), (vote(copies=1), "snapshots of step 3 are damaged: 1")]
 )
-def test_damage_that_a_vote_tells_is_named(told: Vote, what: str):
+def test_corruption_in_a_vote_is_named(told: Vote, what: str):
     state = ShardedState(Snapshot())
     entered(state, pending=False)
     with pytest.raises(Damaged, match=what):
         state.check_vote(STEP, told)
 
 
-def test_damage_of_one_step_is_forgiven_a_few_times_and_that_of_another_starts_anew():
+def test_a_corrupted_step_is_restored_a_few_times_and_each_step_counts_anew():
     state = ShardedState(Snapshot())
     entered(state, pending=False)
     reports = [finished(), finished(spoiled=True)]
@@ -102,7 +105,7 @@ def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here:
     assert state.kept_shards() == [third, first]
     state.release()
     assert moving.abandon.called
-    assert [held.pool.stop_transfer.call_count for held in (first, second, third)] == [1, 0, 1]
+    assert [held.snapshots.stop_transfer.call_count for held in (first, second, third)] == [1, 0, 1]
     assert state.commit(STEP + 1, [(1 << 64) - 1, 4], [4, 6]) == combine(((1 << 64) - 1, 4))
     assert state.kept_shards() == [third]
     assert third.optimizer.commit.call_count == 1
@@ -119,7 +122,7 @@ def test_numbers_of_layouts_grow():
 
 
 @pytest.mark.parametrize(("scrub", "pending", "expected"), [(0, False, 0), (3, False, 4), (2, False, 0), (3, True, 0)])
-def test_copies_are_looked_at_every_so_many_steps(scrub: int, pending: bool, expected: int):
+def test_snapshots_are_scrubbed_every_so_many_steps(scrub: int, pending: bool, expected: int):
     state = ShardedState(Snapshot(scrub_steps=scrub))
     entered(state, pending=pending, copies=4)
-    assert state.damaged_copies(STEP) == expected
+    assert state.damaged_snapshots(STEP) == expected

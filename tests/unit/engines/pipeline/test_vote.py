@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.core.collective_backend import signed
-from elaswave.engines.pipeline.execution.counting import TargetCount
+from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.vote import (
     Ballot,
     Vote,
@@ -123,12 +123,12 @@ def test_gradients_of_one_layer_in_place_of_another_are_found() -> None:
         count(one({0: 1.0, 1: 2.0}, {0: [(0, 3), (0, 1)], 1: [(1, 3)]}), 2)
 
 
-def test_a_shard_of_which_nobody_tells_has_no_digest() -> None:
+def test_a_shard_that_nobody_reports_has_no_digest() -> None:
     told = ballot({0: 1.0}, {0: TargetCount(8, 8.0)}, {0: [(0, 3)]}, (0,) * LIMBS, {1: 7, 2: -1}, 1, 3)
     assert count(told, 1, 3).digests == (0, 7, (1 << 64) - 1)
 
 
-def test_a_gradient_is_weighed_over_all_shards() -> None:
+def test_the_gradient_norm_covers_all_shards() -> None:
     whole = ballot({0: 0.5}, {0: TargetCount(8, 8.0)}, {0: [(0, 3)]}, (0, 3, 1 << 50, 5), {0: 1}, 1, 2)
     rest = ballot({}, {}, {}, (1, 2, 1 << 50, 1), {1: 2}, 1, 2)
     vote = count(whole + rest, 1, 2)
@@ -161,8 +161,8 @@ def vote_of(*parts: dict[str, Any], num_row_words: int = 0) -> Vote:
 
 
 def test_all_learn_of_damage_that_any_member_has_found() -> None:
-    vote = vote_of({"damaged_weights": 2}, {"damaged_weights": 1, "damaged_copies": 5})
-    assert (vote.damaged_weights, vote.damaged_copies) == (3, 5)
+    vote = vote_of({"damaged_weights": 2}, {"damaged_weights": 1, "damaged_snapshots": 5})
+    assert (vote.damaged_weights, vote.damaged_snapshots) == (3, 5)
 
 
 def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, ...] = (0, 1)) -> Any:
@@ -176,7 +176,9 @@ def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, .
     changed = {index: torch.tensor(rows, dtype=torch.bool) for index, rows in changed_rows.items()}
     held_weights = {index: weights[index] for index in held}
     return SimpleNamespace(
-        layers=SimpleNamespace(bias_rates={}, norm_limits=limits, table=SimpleNamespace(parameters=parameters)),
+        layers=SimpleNamespace(
+            bias_rates={}, norm_limits=limits, parameter_table=SimpleNamespace(parameters=parameters)
+        ),
         gradients=SimpleNamespace(renormalized_rows=changed),
         weights=SimpleNamespace(parameter=held_weights.__getitem__, buckets=SimpleNamespace(units=held)),
     )

@@ -39,7 +39,7 @@ class Workers:
 
     def begin(self) -> None:
         for governor in self.all:
-            governor.set_offers([other.offer for other in self.all])
+            governor.set_supported_clocks([other.supported_mhz for other in self.all])
         for member, governor in enumerate(self.all):
             governor.choose_for_plan(self.plan, member, COSTS)
 
@@ -97,7 +97,7 @@ def test_what_is_clipped_or_refused_is_chosen_around_by_all_alike(
     assert chosen == {tuple(rounds[-1])}
 
 
-def test_nothing_is_decided_until_all_have_told(plan: Plan, made: list[Workers]) -> None:
+def test_nothing_is_decided_until_all_have_reported_their_clocks(plan: Plan, made: list[Workers]) -> None:
     made.append(workers := Workers(plan))
     workers.begin()
     workers.commit(told=[1000, NOT_YET, 1000])
@@ -138,7 +138,7 @@ def test_clocks_that_are_off_are_left_alone(plan: Plan, made: list[Workers]) -> 
     made.append(workers := Workers(plan, backend="off"))
     workers.begin()
     assert [governor.applied_mhz() for governor in workers.all] == [NOT_YET] * 3
-    assert [governor.offer for governor in workers.all] == [[]] * 3
+    assert [governor.supported_mhz for governor in workers.all] == [[]] * 3
     workers.commit(told=[NOT_YET] * 3)
     assert workers.all[0].event_fields(1.0, 1.0) == {}
 
@@ -155,7 +155,7 @@ def test_clocks_that_are_off_are_left_alone(plan: Plan, made: list[Workers]) -> 
         (DvfsBackend.NVML, {"gpus": "0,1", "gpu": "GPU-b6e1"}, 1),  # CUDA may count them in another order
     ],
 )
-def test_whose_clock_it_is(
+def test_each_backend_finds_the_device_of_a_worker(
     backend: DvfsBackend, named: dict[str, str], device: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "pynvml", FakeNvml())
@@ -194,7 +194,7 @@ def test_a_worker_computes_on_the_core_whose_clock_it_sets(monkeypatch: pytest.M
 def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
     governor = Governor(Config(), Recorder())
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=CORES))
-    assert governor.offer == []
+    assert governor.supported_mhz == []
     governor.choose_for_plan(plan, 0, COSTS)
     assert governor.event_fields(1.0, 2.0) == {}
 

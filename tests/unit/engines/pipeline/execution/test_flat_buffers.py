@@ -10,12 +10,18 @@ from hypothesis import strategies as st
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
 from elaswave.engines.pipeline.execution.gradients import StageGradients
-from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets, BucketSpan, ParameterUse, tabulate
+from elaswave.engines.pipeline.execution.parameter_table import (
+    BucketKey,
+    Buckets,
+    BucketSpan,
+    ParameterUse,
+    make_parameter_table,
+)
 from elaswave.engines.pipeline.execution.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
 from elaswave.state.numerics.flat_sums import Accumulator
 
-TABLE = tabulate(
+TABLE = make_parameter_table(
     [
         (ParameterUse("token", (3, 2), "token"), ParameterUse("position", (2, 2))),
         (ParameterUse("weight", (2, 2)), ParameterUse("bias", (2,))),
@@ -24,7 +30,7 @@ TABLE = tabulate(
     ],
     ["0", "1", "2", "3"],
 )
-UNITS = len(TABLE.users)
+UNITS = len(TABLE.layers_by_unit)
 SIZES = TABLE.unit_sizes()
 
 
@@ -46,11 +52,11 @@ def of_unit(unit: int, factor: float = 1.0) -> torch.Tensor:
 
 def test_the_table_of_these_tests():
     assert SIZES == (4, 6, 0, 2, 6)
-    assert TABLE.users == ((0,), (1,), (2,), (3,), (0, 3))
+    assert TABLE.layers_by_unit == ((0,), (1,), (2,), (3,), (0, 3))
 
 
 @given(keys())
-def test_places_tile_each_bucket_in_order_of_units(mine):
+def test_units_tile_each_bucket_in_order(mine):
     buckets = Buckets(TABLE, mine)
     assert buckets.keys == tuple(mine)
     assert buckets.units == tuple(sorted(unit for key in mine for unit in key))
@@ -73,7 +79,7 @@ def test_parameters_lie_in_their_unit_in_flat_order(mine):
             )
 
 
-def test_what_is_not_held_has_no_place():
+def test_a_unit_that_is_not_held_is_in_no_bucket():
     buckets = Buckets(TABLE, [(1,)])
     with pytest.raises(KeyError):
         buckets.of_unit(0)
@@ -143,7 +149,7 @@ def test_only_the_wanted_version_is_carried_over():
     assert weights.unit(0) is None
 
 
-def test_a_put_is_rounded():
+def test_weights_are_rounded_to_the_compute_dtype():
     weights = weights_of([(0, 1)], torch.bfloat16, None)
     values = torch.full((SIZES[1],), 1.001)
     weights.put(1, values, 4)
@@ -167,7 +173,7 @@ def test_what_is_about_to_be_overwritten_has_no_version():
     assert weights.versions == {3: 1}
 
 
-def test_it_is_told_when_units_lie_elsewhere():
+def test_weights_report_when_their_memory_has_moved():
     weights = weights_of([(0, 1)])
     told = []
     for version in range(1, 4):
@@ -196,7 +202,7 @@ def gradients_of(mine: list[BucketKey]) -> StageGradients:
 def add(gradients: StageGradients, micro_batch: int, layers: list[int]) -> None:
     """One in every element of the units of these layers, per layer that uses it."""
     for layer in layers:
-        for unit, users in enumerate(TABLE.users):
+        for unit, users in enumerate(TABLE.layers_by_unit):
             if layer in users:
                 place = gradients.buckets.of_unit(unit)
                 gradients.sums[place.bucket].add(torch.ones(SIZES[unit]), place.start)
@@ -218,11 +224,15 @@ def test_sums_outlive_any_change_of_buckets(layouts, data):
     expected = torch.zeros(UNITS)
     for number, mine in enumerate(layouts):
         gradients.hold(Buckets(TABLE, mine))
-        able = [n for n in range(4) if all(u in gradients.buckets.units for u in range(UNITS) if n in TABLE.users[u])]
+        able = [
+            n
+            for n in range(4)
+            if all(u in gradients.buckets.units for u in range(UNITS) if n in TABLE.layers_by_unit[u])
+        ]
         layers = data.draw(st.lists(st.sampled_from(able), unique=True)) if able else []
         add(gradients, number, layers)
         for layer in layers:
-            expected += torch.tensor([float(layer in users) for users in TABLE.users])
+            expected += torch.tensor([float(layer in users) for users in TABLE.layers_by_unit])
     for unit in range(UNITS):
         assert torch.equal(total(gradients, unit), expected[unit].expand(SIZES[unit]))
     assert all(expected[unit] for unit in gradients.set_aside)
@@ -261,7 +271,7 @@ def test_a_step_begins_without_sums_and_ends_without_records():
     assert gradients.spans() == {}
 
 
-def test_records_are_told_as_ranges():
+def test_summed_layers_are_reported_as_ranges():
     gradients = gradients_of([])
     gradients.record(4, [3, 0])
     gradients.record(4, [1])
@@ -276,7 +286,7 @@ def test_ranges_are_as_few_as_possible(numbers):
     assert all(first[1] < second[0] for first, second in pairwise(spans))
 
 
-def test_memory_of_sums_that_are_over_is_used_again():
+def test_memory_of_dropped_gradient_sums_is_reused():
     gradients = gradients_of([(0, 1)])
     memory = gradients.sums[0, 1].buffer.data_ptr()
     add(gradients, 0, [1])

@@ -28,22 +28,22 @@ group."""
 def exchange_notes(
     group: "Group", tag: int, note: bytes, *, receivers: Sequence[int] = (), senders: Sequence[int] = ()
 ) -> list[bytes]:
-    """Send a note (bytes of any length) to the ranks `receivers`, and return the notes of the ranks `senders`.
+    """Send a byte string (note) to the ranks `receivers`, and return those of the ranks `senders`.
 
     `tag` identifies this round of the collective, and is the same on all members.
     """
-    mesh = group.mesh
+    communicator = group.communicator
     peers = [group.members[rank] for rank in receivers]
-    mesh.await_links(peers)
+    communicator.await_links(peers)
     # The first frame has the note's length and its start; the rest of a long note follows as a plain message.
     head = len(note).to_bytes(SIZE_BYTES) + note[:HEAD_BYTES]
     frame = pack(FrameKind.NOTE, group=group.id, epoch=group.epoch, tag=tag, size=len(head)) + head
-    for link in filter(None, map(mesh.links.get, peers)):
+    for link in filter(None, map(communicator.links.get, peers)):
         link.send(frame)
     if len(note) <= HEAD_BYTES:
         return _receive_notes(group, tag, senders)
     tail = np.frombuffer(note, np.uint8)[HEAD_BYTES:]
-    sending = [mesh.outbox.start(group.key(rank, tag), tail) for rank in receivers]
+    sending = [communicator.outbox.start(group.key(rank, tag), tail) for rank in receivers]
     notes = _receive_notes(group, tag, senders)
     group.wait(sending)
     return notes
@@ -51,13 +51,15 @@ def exchange_notes(
 
 def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[bytes]:
     """Wait for the bytes that `senders` have sent in the round `tag` of a collective; return them in that order."""
-    inbox = group.mesh.inbox
+    inbox = group.communicator.inbox
     keys = [group.key(rank, tag) for rank in senders]
 
     def missing() -> list[str]:
         return [key[0] for key in keys if key not in inbox.notes]  # a key begins with the sender's id
 
-    group.mesh.wait(lambda: not missing(), what=lambda: f"group {group.name}, members {missing()}", needs=missing)
+    group.communicator.wait(
+        lambda: not missing(), what=lambda: f"group {group.name}, members {missing()}", needs=missing
+    )
     notes = list[bytes]()
     for key in keys:
         note, num_missing = split_head(bytes(inbox.notes.pop(key)))
@@ -70,7 +72,7 @@ def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[byt
 
 
 def split_head(payload: bytes) -> tuple[bytes, int]:
-    """Return the start of a note from its first frame, and how many of its bytes follow."""
+    """Parse the first frame of a length-prefixed message; return its bytes, and how many more follow."""
     size = int.from_bytes(payload[:SIZE_BYTES])
     if size > NOTE_BYTES_MAX:
         raise ProtocolError(f"a member sent a note of {size} bytes; the bound is {NOTE_BYTES_MAX}")
@@ -153,8 +155,8 @@ def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dty
     out[:] = unpacked(reduce_bytes(group, zlib.compress(source.data, zlib.Z_BEST_SPEED), merge))
 
 
-def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
-    """Gather all members' parts into `out` along the tree; `cuts` has each member's byte ranges of `out`."""
-    all_cuts = np.concatenate(cuts)
+def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
+    """Gather all members' parts into `out` along the tree; `byte_ranges` has each member's byte ranges of `out`."""
+    all_byte_ranges = np.concatenate(byte_ranges)
     parts = reduce_bytes(group, source.tobytes(), lambda values, _: b"".join(values))
-    scatter(np.frombuffer(checked(group, parts, size_of(all_cuts)), np.uint8), all_cuts, out)
+    scatter(np.frombuffer(checked(group, parts, size_of(all_byte_ranges)), np.uint8), all_byte_ranges, out)
