@@ -11,7 +11,7 @@ from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.config import Numerics
 from elaswave.engines.sharded.mapped_loading import _shard_on_device
-from elaswave.lab.bench.accelerator_parts import learning
+from elaswave.lab.bench.parts.accelerator_checks import learning
 from elaswave.state.numerics.digests import Digests, digest_of_all
 from elaswave.state.numerics.sums import Sums
 

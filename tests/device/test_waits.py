@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device_copies import copy_to_device
-from elaswave.lab.bench.accelerator_parts import CONTENDERS, LAYERS, LOOP, PLAIN, step
+from elaswave.lab.bench.parts.accelerator_checks import CONTENDERS, LAYERS, LOOP, PLAIN, step
 
 DEVICE = torch.device("pretend", 0)
 

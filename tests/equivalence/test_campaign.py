@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.training import Starter
 
-from elaswave.lab.bench.campaign import GRIDS, case_of, differences, reference_of, run_case
+from elaswave.lab.bench.fault_injection.campaign import GRIDS, case_of, differences, reference_of, run_case
 from elaswave.reports.history import Commit, History
 
 

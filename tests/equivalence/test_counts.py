@@ -11,7 +11,7 @@ from support.counts import Difference, differences
 from support.lazy import needs
 from test_trainer_loop import hooks_in, run
 
-from elaswave.lab.bench.miniature import Starter
+from elaswave.lab.bench.harness.local_job import Starter
 
 NEEDS_DEEPSPEED = needs("deepspeed", "deepspeed")
 MIGRATIONS = ["pipeline-migration-interleaved", "pipeline-migration-contiguous"]

@@ -17,8 +17,8 @@ from elaswave.core.choice import Choice
 from elaswave.engines.deepspeed.settings import Batch, overrides_for
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench.conductor import Conductor
-from elaswave.lab.bench.schedules import random_faults
+from elaswave.lab.bench.fault_injection.schedule_runner import Conductor
+from elaswave.lab.bench.fault_injection.schedules import random_faults
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.reports.history import History, config_toml
 from elaswave.reports.runs import read_history

@@ -3,7 +3,7 @@
 import pytest
 from support.training import warm_starter
 
-from elaswave.lab.bench import worker_costs
+from elaswave.lab.bench.scaling import worker_costs
 
 SMALL, LARGE = 8, 20
 LAYERS = 2

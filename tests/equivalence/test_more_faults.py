@@ -10,7 +10,7 @@ from support.training import MiniJob, Starter, digests, history_of
 from elaswave.base.clock import Deadline
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import Fault, Scenario, What, scenario_toml
-from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
+from elaswave.lab.bench.harness.local_job import WAIT_TIMEOUT_S
 from elaswave.reports.history import History
 from elaswave.reports.runs import read_history
 from elaswave.run.event_files import Follower, JsonlSink

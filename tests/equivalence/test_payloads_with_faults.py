@@ -13,8 +13,8 @@ from support.lazy import needs
 from support.training import Starter, check_resume, digests, fault, history_of
 
 from elaswave.config import Config, load
-from elaswave.lab.bench.campaign import Case, JobShape, run_case
-from elaswave.lab.bench.schedules import random_faults
+from elaswave.lab.bench.fault_injection.campaign import Case, JobShape, run_case
+from elaswave.lab.bench.fault_injection.schedules import random_faults
 from elaswave.reports.history import History, config_toml
 
 GRID = JobShape(stages=2, replicas=2)

@@ -10,7 +10,7 @@ from elaswave.config import from_mapping
 from elaswave.engines.pipeline.footprint import footprint_of
 from elaswave.engines.pipeline.planner.memory import peak_of_join
 from elaswave.faults.orders import release
-from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
+from elaswave.lab.bench.harness.local_job import WAIT_TIMEOUT_S
 
 CONFIG = """
 model = {{ layers = 2, width = 512, vocabulary = 8192, sequence_length = 8, tied = true }}

@@ -14,7 +14,7 @@ from support.training import MiniJob, Starter, as_soon_as, digests, history_of
 
 from elaswave.faults.orders import send_order
 from elaswave.faults.scenario import Fault, Scenario
-from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
+from elaswave.lab.bench.harness.local_job import WAIT_TIMEOUT_S
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.reports.history import History
 from elaswave.reports.runs import read_history

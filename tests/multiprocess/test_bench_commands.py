@@ -6,12 +6,18 @@ import shlex
 from pathlib import Path
 
 import pytest
+from support.training import ROOT
 
-from elaswave.lab.bench.jobs import run_python
+from elaswave.lab.bench.harness.jobs import run_python
 from elaswave.launch import bootstrap
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 SMALL = "[model]\nlayers = 2\nwidth = 32\nheads = 2\nsequence_length = 32\n[training]\ntrain_batch_size = 8\n"
+
+
+def package_of(assignment: str) -> str:
+    (path,) = (ROOT / "elaswave/lab/bench").rglob(f"{assignment.partition('.')[0]}.py")
+    return ".".join(path.parent.relative_to(ROOT).parts)
 
 
 @pytest.fixture
@@ -20,7 +26,7 @@ def bench(tmp_path: Path):
     (tmp_path / "small.toml").write_text(SMALL)
 
     def call(words: str, *constants: str) -> tuple[dict[str, dict[str, float]], dict[str, float]]:
-        lines = [f"from elaswave.lab.bench import {line.partition('.')[0]}\n{line}" for line in constants]
+        lines = [f"from {package_of(line)} import {line.partition('.')[0]}\n{line}" for line in constants]
         lines += ["from elaswave.lab.cli.bench import run", f"run({[*shlex.split(words), '--json']})"]
         variables = bootstrap.worker_variables(os.environ)
         result = json.loads(run_python(words, ["-c", "\n".join(lines)], 550, tmp_path, **variables).splitlines()[-1])
@@ -53,7 +59,7 @@ def test_snapshot_counts_what_each_mode_sends(bench):
 
 def test_consistency_finds_equal_bits_and_the_faulty_processor(bench):
     words = "consistency --runs 1 --seed 336 --faults 0 --wrong 1 --healthy-steps 30 --cost-steps 16"
-    rows, targets = bench(words, "consistency.FAULTS_PER_RUN = 3", "wrong_results.USUAL = 32, 8")
+    rows, targets = bench(words, "consistency.FAULTS_PER_RUN = 3", "silent_corruption.USUAL = 32, 8")
     assert (rows["elaswave"]["mismatches"], rows["elaswave"]["failed_runs"], targets["false alarms"]) == (0, 0, 0)
     assert min(rows["elaswave"]["faults"], rows["healthy"]["compared"]) > 0
     assert rows["products, 1 value in 100"]["found"] == 1

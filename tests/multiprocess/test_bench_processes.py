@@ -10,8 +10,8 @@ import pytest
 
 from elaswave.base import linux
 from elaswave.errors import BenchError
-from elaswave.lab.bench.forked import FORK, Child
-from elaswave.lab.bench.jobs import Processes
+from elaswave.lab.bench.harness.forked import FORK, Child
+from elaswave.lab.bench.harness.jobs import Processes
 
 SCRIPT = """
 import json, os, signal, subprocess, sys

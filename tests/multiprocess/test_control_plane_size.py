@@ -14,8 +14,8 @@ from elaswave.control.protocol.messages import Pulse
 from elaswave.control.service.node import NodeService
 from elaswave.control.size import SUPPORTED_NODES, SUPPORTED_WORKERS
 from elaswave.errors import LaunchError
-from elaswave.lab.bench import control_costs
-from elaswave.lab.bench.light_nodes import Case
+from elaswave.lab.bench.scaling import control_costs
+from elaswave.lab.bench.scaling.simulated_workers import Case
 from elaswave.run.events import Recorder
 
 pytestmark = pytest.mark.processes

@@ -4,7 +4,7 @@ import pytest
 
 from elaswave.config import Schedule
 from elaswave.lab.bench import throughput
-from elaswave.lab.bench.throughput_emulated import emulate
+from elaswave.lab.bench.parts.throughput_emulated import emulate
 from elaswave.lab.simulator.pipeline import Grid, Overheads
 
 GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)

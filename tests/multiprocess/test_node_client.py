@@ -11,8 +11,8 @@ import pytest
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
 from elaswave.errors import BenchError
-from elaswave.lab.bench.forked import FORK, Child, run_ranks
-from elaswave.lab.bench.miniature import local_node
+from elaswave.lab.bench.harness.forked import FORK, Child, run_ranks
+from elaswave.lab.bench.harness.local_job import local_node
 from elaswave.launch.worker.node_client import NodeClient
 
 WAIT_S = 20.0

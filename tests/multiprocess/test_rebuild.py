@@ -15,8 +15,8 @@ import torch.distributed as dist
 from elaswave.base import linux
 from elaswave.errors import BenchError
 from elaswave.lab.bench import communicator as freed
-from elaswave.lab.bench import repair
-from elaswave.lab.bench.forked import FORK, Child, Rank, run_ranks
+from elaswave.lab.bench.harness.forked import FORK, Child, Rank, run_ranks
+from elaswave.lab.bench.parts import communicator_rebuild
 from elaswave.launch.launch_settings import free_port
 
 GROUPS = {"data 0": [0, 2], "data 1": [1, 3], "pipeline 0": [0, 1], "pipeline 1": [2, 3]}
@@ -31,23 +31,23 @@ def rebuild_after_losing_rank_3(me: Rank, port: int) -> list[float]:
             x[f"{note} {name}"] = tensor = torch.ones(4) * (me.rank + 1)
             dist.all_reduce(tensor, group=groups[name])
 
-    use(repair.build_groups(store, "first", me.rank, [0, 1, 2, 3], GROUPS), "healthy")
+    use(communicator_rebuild.build_groups(store, "first", me.rank, [0, 1, 2, 3], GROUPS), "healthy")
     me.meet()
     if me.rank == 3:
         me.meet()
         return []
     survivors = {name: [member for member in members if member != 3] for name, members in GROUPS.items()}
     repaired = {name: survivors[name] for name in ("data 1", "pipeline 1")}
-    assert repair.rebuild_in_part(me.rank, repaired) == {}  # a group of one needs no communication
-    assert repair.rebuild_bare(store, "bare", me.rank, repaired) == {}
+    assert communicator_rebuild.rebuild_in_part(me.rank, repaired) == {}  # a group of one needs no communication
+    assert communicator_rebuild.rebuild_bare(store, "bare", me.rank, repaired) == {}
     world = {"all": [0, 1, 2]}
-    use(repair.rebuild_in_part(me.rank, world), "partial")
-    bare = repair.rebuild_bare(store, "bare", me.rank, world)["all"]
+    use(communicator_rebuild.rebuild_in_part(me.rank, world), "partial")
+    bare = communicator_rebuild.rebuild_bare(store, "bare", me.rank, world)["all"]
     x["bare all"] = tensor = torch.ones(4) * (me.rank + 1)
     bare.allreduce([tensor]).wait()
     del bare
     dist.destroy_process_group()
-    use(repair.build_groups(store, "second", me.rank, [0, 1, 2], {**survivors, **world}), "full")
+    use(communicator_rebuild.build_groups(store, "second", me.rank, [0, 1, 2], {**survivors, **world}), "full")
     dist.destroy_process_group()
     me.meet()
     return {name: float(tensor[0]) for name, tensor in x.items()}
@@ -77,18 +77,18 @@ def listening_hosts() -> set[str]:
 
 def test_every_way_to_repair_is_measured_on_loopback_only(monkeypatch: pytest.MonkeyPatch) -> None:
     inherited = listening_hosts()
-    timed = repair.Contestant._timed
+    timed = communicator_rebuild.Contestant._timed
 
     def watched(*arguments: Any) -> None:
         assert listening_hosts() - inherited <= {"127.0.0.1", "::1"}
         timed(*arguments)
 
-    monkeypatch.setattr(repair.Contestant, "_timed", watched)
-    measured = repair.measure(4, 1, 100)
-    assert set(measured) == set(repair.CONTENDERS)
+    monkeypatch.setattr(communicator_rebuild.Contestant, "_timed", watched)
+    measured = communicator_rebuild.measure(4, 1, 100)
+    assert set(measured) == set(communicator_rebuild.CONTENDERS)
     assert all(values[0] > 0 for metrics in measured.values() for values in metrics.values())
-    ratios = repair.ratios_of(measured, 4)
-    assert f"{repair.FULL} / {repair.EDIT}, 4 ranks" in ratios
+    ratios = communicator_rebuild.ratios_of(measured, 4)
+    assert f"{communicator_rebuild.FULL} / {communicator_rebuild.EDIT}, 4 ranks" in ratios
 
 
 def test_a_survivor_is_freed_by_the_real_control_plane(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from support import counts_course as course
 from support.training import LOOK_S, ROOT, MiniJob
 
 from elaswave.base.clock import Deadline
-from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S, Starter
+from elaswave.lab.bench.harness.local_job import WAIT_TIMEOUT_S, Starter
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.worker.arrival import SPARE
 from elaswave.run.event_files import Follower

@@ -16,7 +16,7 @@ from elaswave.core.recovery import rearrange
 from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.selection import layers_of
 from elaswave.integrations.deepspeed import elastic
-from elaswave.lab.bench.paced import Blocks, Vectors
+from elaswave.lab.bench.workloads.fixed_time_layers import Blocks, Vectors
 
 WIDTH = 64  # of a pipeline's vectors, and of the inputs
 HIDDEN = 8192  # so that a copy of the weights takes more pages than Python's own objects do

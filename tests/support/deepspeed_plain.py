@@ -14,7 +14,7 @@ from support import deepspeed_script, tied_pipeline
 from torch.nn.functional import cross_entropy
 
 from elaswave.config import load
-from elaswave.lab.bench.workload import Workload
+from elaswave.lab.bench.workloads.workload import Workload
 
 ZERO = {"zero_optimization": {"stage": 1}, "checkpoint": {"load_universal": True}}
 

@@ -4,7 +4,7 @@ import os
 from importlib import import_module
 
 from elaswave.base.allocation import release_freed_memory
-from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
+from elaswave.lab.bench.harness.process_memory import forget_peak, now_bytes, peak_bytes
 from elaswave.run.run_folder import current_run_folder
 
 

@@ -7,7 +7,7 @@ from torch.nn import functional
 
 from elaswave.config import Config, Model
 from elaswave.engines.pipeline.models.transformer import LayerSpec
-from elaswave.lab.bench.paced import PacedBlock, Vectors
+from elaswave.lab.bench.workloads.fixed_time_layers import PacedBlock, Vectors
 
 LAYER_S = 0.006
 WIDTH = 64

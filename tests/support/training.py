@@ -22,8 +22,8 @@ from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
 from elaswave.faults.orders import ranks_hit, release
 from elaswave.faults.scenario import from_values, scenario_toml
-from elaswave.lab.bench import miniature
-from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
+from elaswave.lab.bench.harness import local_job
+from elaswave.lab.bench.harness.local_job import WAIT_TIMEOUT_S
 from elaswave.launch.agent.fork_server import ForkServer
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.reports.history import History
@@ -60,7 +60,7 @@ wait_for_workers_s = 30
 """
 
 
-class Starter(miniature.Starter):
+class Starter(local_job.Starter):
     """Has imported these modules too, and what writes checkpoints, as many jobs do; serves all tests of a session.
 
     It is forked from a warm server, unless it has `variables` besides PYTHONPATH, which its imports may read.
@@ -91,7 +91,7 @@ def warm_starter(*modules: str):
     return pytest.fixture(started, scope="module")
 
 
-class MiniJob(miniature.MiniJob):
+class MiniJob(local_job.MiniJob):
     """One job of one node that trains a tiny model for `steps`, unless told a config."""
 
     def __init__(

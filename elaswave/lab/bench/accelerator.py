@@ -13,17 +13,27 @@ from elaswave.base.clock import Deadline
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, TRAINERS, UNALIGNED
-from elaswave.lab.bench.accelerator_strain import STRAINS
-from elaswave.lab.bench.jobs import run_python
-from elaswave.lab.bench.result import PROGRESS, Result, as_json, at_least, at_most, holds, machine, spread, summary
+from elaswave.lab.bench.harness.jobs import run_python
+from elaswave.lab.bench.harness.result import (
+    PROGRESS,
+    Result,
+    as_json,
+    at_least,
+    at_most,
+    holds,
+    machine,
+    spread,
+    summary,
+)
+from elaswave.lab.bench.parts.accelerator_checks import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, TRAINERS, UNALIGNED
+from elaswave.lab.bench.parts.accelerator_stress import STRAINS
 from elaswave.lab.playback import setup
 from elaswave.launch.launch_settings import free_port
 from elaswave.reports.comparison import Verdict, compare
 from elaswave.reports.history import History
 from elaswave.reports.runs import read_history
 
-MODULE = "elaswave.lab.bench.accelerator_parts"
+MODULE = "elaswave.lab.bench.parts.accelerator_checks"
 TORCHRUN = ("-m", "torch.distributed.run")
 ALL_S = 570.0  # timeout of the whole bench
 PART_S = 150.0  # timeout of each process that it starts

@@ -22,11 +22,9 @@ from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import job_secret
 from elaswave.errors import BenchError, ConfigError, PeerLost
-from elaswave.lab.bench import repair
-from elaswave.lab.bench.forked import FORK, Child, Rank, connect, run_ranks, store
-from elaswave.lab.bench.miniature import local_node
-from elaswave.lab.bench.repair import GRIDS
-from elaswave.lab.bench.result import (
+from elaswave.lab.bench.harness.forked import FORK, Child, Rank, connect, run_ranks, store
+from elaswave.lab.bench.harness.local_job import local_node
+from elaswave.lab.bench.harness.result import (
     PROGRESS,
     Measured,
     Result,
@@ -37,6 +35,8 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
+from elaswave.lab.bench.parts import communicator_rebuild
+from elaswave.lab.bench.parts.communicator_rebuild import GRIDS
 from elaswave.launch.worker.node_client import NodeClient
 
 PARTS = ("recovery", "collectives", "freed")
@@ -77,7 +77,7 @@ def run(arguments: argparse.Namespace) -> Result:
             "grids": {str(size): list(GRIDS[size]) for size in sizes},
             "repetitions": repetitions,
             "parts": list(arguments.parts),
-            "all_reduce_bytes": 4 * repair.ELEMENTS,
+            "all_reduce_bytes": 4 * communicator_rebuild.ELEMENTS,
             "collective_ranks": RANKS,
             "victim_bytes": VICTIM_BYTES,
         },
@@ -97,10 +97,10 @@ def run(arguments: argparse.Namespace) -> Result:
     if "recovery" in arguments.parts:
         for size in sizes:
             PROGRESS.tell(f"repair after a loss, {size} ranks")
-            measured = repair.measure(size, repetitions, timeout_s)
+            measured = communicator_rebuild.measure(size, repetitions, timeout_s)
             add(measured, f", {size} ranks")
-            result.ratios |= repair.ratios_of(measured, size)
-        result.targets += repair.targets_of(result, sizes)
+            result.ratios |= communicator_rebuild.ratios_of(measured, size)
+        result.targets += communicator_rebuild.targets_of(result, sizes)
     if "collectives" in arguments.parts:
         PROGRESS.tell("collectives")
         measured = measure_collectives(repetitions, timeout_s)
@@ -180,7 +180,7 @@ def _laps(me: Rank, environment: Mapping[str, str], repetitions: int) -> dict[st
     torch.set_num_threads(1)
     os.environ.update(environment)
     connect(me.rank, me.size)
-    meshes = {name: repair.world(me, transport) for name, transport in TRANSPORTS.items()}
+    meshes = {name: communicator_rebuild.world(me, transport) for name, transport in TRANSPORTS.items()}
     groups = {GLOO: _OF_GLOO, **{name: mesh.group("world") for name, mesh in meshes.items()}}
 
     def lap(call: Call, calls: int) -> list[float]:

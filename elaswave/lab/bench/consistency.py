@@ -13,11 +13,18 @@ from pathlib import Path
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Precision
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import deviation_pretrained, wrong_results
-from elaswave.lab.bench.campaign import GRIDS, CaseResult, case_of, reference_config, reference_of, run_case
-from elaswave.lab.bench.deviation import Behaviour, deviation
-from elaswave.lab.bench.miniature import Starter
-from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, summary
+from elaswave.lab.bench.fault_injection import deviation_pretrained, silent_corruption
+from elaswave.lab.bench.fault_injection.campaign import (
+    GRIDS,
+    CaseResult,
+    case_of,
+    reference_config,
+    reference_of,
+    run_case,
+)
+from elaswave.lab.bench.fault_injection.deviation import Behaviour, deviation
+from elaswave.lab.bench.harness.local_job import Starter
+from elaswave.lab.bench.harness.result import PROGRESS, Measured, Result, at_least, at_most, summary
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.reports.history import History
 
@@ -63,7 +70,7 @@ def run(arguments: argparse.Namespace) -> Result:
         raise ConfigError("bench", "consistency", "some runs train on scikit-learn's digits: pip install '.[bench]'")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))
     played: list[CaseResult] = []
-    findings = wrong_results.Findings()
+    findings = silent_corruption.Findings()
     PROGRESS.so_far = partial(_result, arguments, played, {}, findings)
     try:
         campaign(folder, arguments, played)
@@ -76,7 +83,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(
-    arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured, findings: wrong_results.Findings
+    arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured, findings: silent_corruption.Findings
 ) -> Result:
     """Build the bench's result, with counts of faults and mismatches in all and by grid, and the targets.
 
@@ -122,7 +129,7 @@ def _result(
             at_most("elaswave: mean |loss - loss without faults|", totals["loss_deviation"].max, 0),
             *findings.targets(),
         ],
-        notes=[*(failure_report(run) for run in played if run.failure), wrong_results.RIVAL],
+        notes=[*(failure_report(run) for run in played if run.failure), silent_corruption.RIVAL],
     )
 
 
@@ -145,14 +152,14 @@ def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResul
             PROGRESS.tell(summary_line(played[-1]))
 
 
-def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: wrong_results.Findings) -> None:
+def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: silent_corruption.Findings) -> None:
     """Measure the detection of wrong results, its false alarms and its cost, and add them to `findings`."""
     with closing(Starter()) as starter:
-        wrong_results.inject_faults(starter, folder, arguments.wrong, arguments.seed, findings)
+        silent_corruption.inject_faults(starter, folder, arguments.wrong, arguments.seed, findings)
         if arguments.healthy_steps:
-            wrong_results.run_healthy(starter, folder, arguments.healthy_steps, findings)
+            silent_corruption.run_healthy(starter, folder, arguments.healthy_steps, findings)
         if arguments.cost_steps:
-            wrong_results.measure_cost(starter, folder, arguments.cost_steps, findings)
+            silent_corruption.measure_cost(starter, folder, arguments.cost_steps, findings)
 
 
 def summary_line(run: CaseResult) -> str:

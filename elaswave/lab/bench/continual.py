@@ -46,8 +46,8 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.continual import mnist, tasks
 from elaswave.continual.tasks import Interval, Stream, interval, paired, scores
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import perceptrons
-from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_table, at_least, at_most, gathered, summary
+from elaswave.lab.bench.continual_learning import perceptrons
+from elaswave.lab.bench.harness.result import PROGRESS, Metrics, Result, as_table, at_least, at_most, gathered, summary
 from elaswave.launch.bootstrap import die_with_parent
 
 
@@ -293,7 +293,8 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
 def _part(name: str, arguments: argparse.Namespace) -> Experiment:
     """Run the experiment of this name, with the seeds and options of the command line."""
     # Imported here, as they import this module.
-    from elaswave.lab.bench import binary_nets, facts, gem_protocol, language, styles
+    from elaswave.lab.bench import styles
+    from elaswave.lab.bench.continual_learning import binary_nets, facts, gem_protocol, language
 
     match name:
         case "two teachers":

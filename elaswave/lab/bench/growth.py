@@ -21,12 +21,12 @@ from typing import Any
 from elaswave.cli.arguments import int_at_least
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench import control_costs, long_runs, worker_costs
-from elaswave.lab.bench.jobs import run_python
-from elaswave.lab.bench.long_run_scripts import FRONT_ENDS
-from elaswave.lab.bench.miniature import MiniJob, Starter
-from elaswave.lab.bench.result import PROGRESS, Result, at_most, gathered, spread, summary
-from elaswave.lab.bench.worker_costs import meter_path, read_meters
+from elaswave.lab.bench.harness.jobs import run_python
+from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, gathered, spread, summary
+from elaswave.lab.bench.scaling import control_costs, long_runs, worker_costs
+from elaswave.lab.bench.scaling.long_run_scripts import FRONT_ENDS
+from elaswave.lab.bench.scaling.worker_costs import meter_path, read_meters
 from elaswave.reports.history import config_toml
 
 TIMES = 10

@@ -25,11 +25,9 @@ from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import connect_job
-from elaswave.lab.bench.attempts import attempts_made
-from elaswave.lab.bench.forked import Rank, run_ranks
-from elaswave.lab.bench.miniature import local_node
-from elaswave.lab.bench.paced import Blocks, Vectors
-from elaswave.lab.bench.result import (
+from elaswave.lab.bench.harness.forked import Rank, run_ranks
+from elaswave.lab.bench.harness.local_job import local_node
+from elaswave.lab.bench.harness.result import (
     PROGRESS,
     Measured,
     Result,
@@ -41,6 +39,8 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
+from elaswave.lab.bench.workloads.fixed_time_layers import Blocks, Vectors
+from elaswave.lab.bench.workloads.pipeline_loop import attempts_made
 from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.run.events import StepPart
 from elaswave.state.numerics.digests import combine

@@ -48,23 +48,10 @@ from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench import jobs, repair, sizes
-from elaswave.lab.bench.contenders import (
-    CONTENDERS,
-    ELASWAVE,
-    KEPT,
-    LOOP,
-    PIPELINE,
-    RESTART,
-    SHARDED,
-    TORCHFT,
-    TORCHFT_TUNED,
-    TRAINER,
-)
-from elaswave.lab.bench.jobs import FaultKind, LoggedJob, Processes, RecoveryCost
-from elaswave.lab.bench.miniature import MiniJob, Starter
-from elaswave.lab.bench.repair import GRIDS
-from elaswave.lab.bench.result import (
+from elaswave.lab.bench.harness import jobs
+from elaswave.lab.bench.harness.jobs import FaultKind, LoggedJob, Processes, RecoveryCost
+from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.result import (
     PROGRESS,
     Metrics,
     Result,
@@ -79,6 +66,21 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
+from elaswave.lab.bench.parts import communicator_rebuild
+from elaswave.lab.bench.parts.communicator_rebuild import GRIDS
+from elaswave.lab.bench.parts.mttr_contenders import (
+    CONTENDERS,
+    ELASWAVE,
+    KEPT,
+    LOOP,
+    PIPELINE,
+    RESTART,
+    SHARDED,
+    TORCHFT,
+    TORCHFT_TUNED,
+    TRAINER,
+)
+from elaswave.lab.bench.workloads import sizes
 from elaswave.reports.charts import SEGMENTS
 from elaswave.reports.history import config_toml
 from elaswave.reports.recoveries import recoveries
@@ -212,12 +214,14 @@ def measure(config: Config, counts: Sequence[int], folder: Path) -> Growth:
     """Measure the phases of a recovery, and the repair of communication alone, for each number of workers."""
     counts = sorted(set(counts))
     PROGRESS.tell(f"repair of communication alone, {', '.join(map(str, counts))} workers")
-    repairs = {size: repair.measure(size, REPAIRS, TIMEOUT_S) for size in counts}  # forks, so before there are threads
+    repairs = {
+        size: communicator_rebuild.measure(size, REPAIRS, TIMEOUT_S) for size in counts
+    }  # forks, so before there are threads
     by_size = {}
     with closing(Starter()) as starter:
         for size in counts:
             by_size[size] = _phases(starter, config, size, folder)
-            for name in (repair.EDIT, repair.PARTIAL, repair.FULL):
+            for name in (communicator_rebuild.EDIT, communicator_rebuild.PARTIAL, communicator_rebuild.FULL):
                 by_size[size][f"{name}, s"] = median(repairs[size][name]["recovered_ms"]) / 1e3
     return by_size
 

@@ -43,9 +43,9 @@ from typing import Any
 from elaswave.cli.estimate import DEGREES, add_degrees, degrees_of, parse_amount
 from elaswave.config import Numerics
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import agreement
-from elaswave.lab.bench.jobs import run_python
-from elaswave.lab.bench.result import PROGRESS, Result, at_most, spread, summary
+from elaswave.lab.bench.harness.jobs import run_python
+from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, spread, summary
+from elaswave.lab.bench.parts import agreement
 from elaswave.lab.playback.player import Played
 from elaswave.lab.playback.setup import ASSUMED, PLAIN, SHAPES, Recompute, Setup, Speeds
 from elaswave.lab.playback.trace import Kind

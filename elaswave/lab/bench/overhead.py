@@ -19,13 +19,23 @@ from elaswave.base.allocation import retain_freed_memory
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import fine_tuning, trainers
-from elaswave.lab.bench.forked import store
-from elaswave.lab.bench.part_meter import METER
-from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
-from elaswave.lab.bench.result import Measured, Metrics, Result, Spread, Target, at_most, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.forked import store
+from elaswave.lab.bench.harness.process_memory import forget_peak, now_bytes, peak_bytes
+from elaswave.lab.bench.harness.result import (
+    Measured,
+    Metrics,
+    Result,
+    Spread,
+    Target,
+    at_most,
+    paired_ratios,
+    spread,
+    summary,
+)
+from elaswave.lab.bench.harness.round_robin import Contender, TurnTaker, take_turns
+from elaswave.lab.bench.harness.step_profiler import METER
 from elaswave.lab.bench.train import FOR_DEEPSPEED
-from elaswave.lab.bench.turns import Contender, TurnTaker, take_turns
+from elaswave.lab.bench.workloads import fine_tuning, trainers
 from elaswave.state.numerics.threads import flush
 
 EXACT = "elaswave exact"

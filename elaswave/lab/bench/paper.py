@@ -17,9 +17,10 @@ from pathlib import Path
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import paper_claims, paper_page, throughput, train
-from elaswave.lab.bench.paper_claims import Stored
-from elaswave.lab.bench.result import PROGRESS, STOPPED, Result, Spread, Target, at_least
+from elaswave.lab.bench import throughput, train
+from elaswave.lab.bench.harness.result import PROGRESS, STOPPED, Result, Spread, Target, at_least
+from elaswave.lab.bench.parts import paper_claims, paper_page
+from elaswave.lab.bench.parts.paper_claims import Stored
 from elaswave.launch import bootstrap
 from elaswave.run import run_folder
 

@@ -14,7 +14,7 @@ from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
 from elaswave.engines.pipeline.planner.plan import cut
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, complete, spread, summary
+from elaswave.lab.bench.harness.result import PROGRESS, Measured, Result, at_least, at_most, complete, spread, summary
 from elaswave.lab.simulator import pipeline
 from elaswave.lab.simulator.workload import ClockOptions, bound, drop_replicas, fluid_cuts, loads_of, plan_at_scale
 

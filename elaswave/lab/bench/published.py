@@ -10,7 +10,7 @@ import numpy as np
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
-from elaswave.lab.bench.result import PROGRESS, Result, spread
+from elaswave.lab.bench.harness.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, HOUR_S, Cluster, failures
 from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, live
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput

@@ -10,10 +10,10 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.engines.selection import layers_of
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import sizes
-from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
-from elaswave.lab.bench.trainers import LayersTrainer, node_service
-from elaswave.lab.bench.turns import Contender, take_turns
+from elaswave.lab.bench.harness.result import Measured, Result, at_most, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.round_robin import Contender, take_turns
+from elaswave.lab.bench.workloads import sizes
+from elaswave.lab.bench.workloads.trainers import LayersTrainer, node_service
 
 NONE = "no copies"
 DEFAULT = "state, 2 copies"

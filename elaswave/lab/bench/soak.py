@@ -23,10 +23,10 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults.checker import digests
 from elaswave.lab.bench import train
-from elaswave.lab.bench.jobs import Processes, rendezvous, torchrun_arguments
-from elaswave.lab.bench.miniature import MiniJob, Starter
-from elaswave.lab.bench.result import PROGRESS, Result, at_least, at_most, summary
-from elaswave.lab.bench.vitals import Sample, growth, sample_process
+from elaswave.lab.bench.harness.jobs import Processes, rendezvous, torchrun_arguments
+from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.result import PROGRESS, Result, at_least, at_most, summary
+from elaswave.lab.bench.parts.soak_leaks import Sample, growth, sample_process
 from elaswave.launch import launch_settings
 from elaswave.reports.history import build_history
 from elaswave.reports.recoveries import MeasuredRecovery, recoveries
@@ -106,12 +106,12 @@ def run(arguments: argparse.Namespace) -> Result:
 def _program(model: str, steps: int, folder: Path, *, sharded: bool) -> tuple[tuple[str, ...], dict[str, str]]:
     """Return the workers' command and environment variables. The learning rate doesn't depend on the run's length."""
     values = {
-        "model": {"name": f"elaswave.lab.bench.paced:{model}", "layers": 2},
-        "data": {"source": "elaswave.lab.bench.paced:Numbers"},
+        "model": {"name": f"elaswave.lab.bench.workloads.fixed_time_layers:{model}", "layers": 2},
+        "data": {"source": "elaswave.lab.bench.workloads.fixed_time_layers:Numbers"},
         "training": {"steps": steps, "train_batch_size": 16, "micro_batch_size": 2},
         "optimizer": {"schedule": "constant", "lr": 1e-4, "warmup_steps": 2},
         "elasticity": _ELASTICITY,
-        "run": {"progress": False, "callbacks": ["elaswave.lab.bench.paced:Obedient"]},
+        "run": {"progress": False, "callbacks": ["elaswave.lab.bench.workloads.fixed_time_layers:Obedient"]},
     }
     return train.program("sharded" if sharded else "layers", from_mapping(values), folder)
 

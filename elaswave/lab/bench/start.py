@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.cli.arguments import int_at_least
-from elaswave.lab.bench.jobs import Processes
-from elaswave.lab.bench.result import PROGRESS, Result, at_most, complete, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.jobs import Processes
+from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, complete, paired_ratios, spread, summary
 from elaswave.launch.launch_settings import free_port
 
 DDP = "torchrun, DDP"

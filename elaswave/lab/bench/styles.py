@@ -31,8 +31,8 @@ from elaswave.continual.tasks import scikit_learn
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual import Experiment
-from elaswave.lab.bench.perceptrons import descend
-from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios, summary
+from elaswave.lab.bench.continual_learning.perceptrons import descend
+from elaswave.lab.bench.harness.result import at_least, at_most, gathered, paired_ratios, summary
 
 SIDE = 8
 PIXELS = 64

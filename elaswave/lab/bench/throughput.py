@@ -16,13 +16,22 @@ import numpy as np
 from elaswave.base.formatting import counted
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
-from elaswave.lab.bench.result import PROGRESS, Result, Target, at_least, at_most, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.result import (
+    PROGRESS,
+    Result,
+    Target,
+    at_least,
+    at_most,
+    paired_ratios,
+    spread,
+    summary,
+)
 from elaswave.lab.policies import TITLES
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
 
 if TYPE_CHECKING:  # needs torch
-    from elaswave.lab.bench.throughput_emulated import Emulated
+    from elaswave.lab.bench.parts.throughput_emulated import Emulated
 
 SEED = 0
 WITH_DVFS = "elaswave with DVFS"
@@ -114,13 +123,14 @@ def lead_over(result: Result, rival: str) -> str:
 
 def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
     """Time real jobs of every contender on these grids, and return their throughput in each phase."""
-    from elaswave.lab.bench import contenders, paced
-    from elaswave.lab.bench import throughput_jobs as jobs
-    from elaswave.lab.bench.miniature import Starter
+    from elaswave.lab.bench.harness.local_job import Starter
+    from elaswave.lab.bench.parts import mttr_contenders
+    from elaswave.lab.bench.parts import throughput_jobs as jobs
+    from elaswave.lab.bench.workloads import fixed_time_layers
 
     config = {
         "schedule": str(schedule),
-        "layer_s": paced.DEVICE_LAYER_S,
+        "layer_s": fixed_time_layers.DEVICE_LAYER_S,
         "grids": {name: asdict(JOB_GRIDS[name]) for name in grids},
     }
     result = Result(
@@ -129,7 +139,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
         ratio_metric="throughput",
         words=words_of(config),
         notes=[
-            f"real jobs whose layers sleep: {1e3 * paced.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
+            f"real jobs whose layers sleep: {1e3 * fixed_time_layers.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
             "share_of_bound: micro-batches per second over those of our healthy job without DVFS, per healthy worker",
             "what is not sleep shares this machine's cores: it favours fewer workers, whose share may exceed 1",
             f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
@@ -139,7 +149,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
         ],
     )
     PROGRESS.so_far = lambda: result
-    with closing(Starter(paced.__name__, contenders.__name__)) as starter:
+    with closing(Starter(fixed_time_layers.__name__, mttr_contenders.__name__)) as starter:
         for name in grids:
             grid = JOB_GRIDS[name]
             rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
@@ -208,7 +218,7 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
     skipped = {"emulated": arguments.no_emulation, "paced": arguments.no_pacing}
     for how, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
         for case in () if skipped[how] else cases:
-            from elaswave.lab.bench.throughput_emulated import emulate
+            from elaswave.lab.bench.parts.throughput_emulated import emulate
 
             PROGRESS.tell(f"{case}: {how}")
             rows = emulate(case.grid, lost_ranks(case, 0), schedule, MACHINE, unit_s=unit_s)

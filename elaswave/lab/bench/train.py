@@ -64,8 +64,8 @@ class Worker:
     def __init__(self, options: Mapping[str, Any]) -> None:
         """Build the workload, find this worker's rank and micro-batches, and open its file of events."""
         from elaswave.config import from_mapping
-        from elaswave.lab.bench.fine_tuning import FineTuning
-        from elaswave.lab.bench.workload import Workload
+        from elaswave.lab.bench.workloads.fine_tuning import FineTuning
+        from elaswave.lab.bench.workloads.workload import Workload
         from elaswave.run.event_files import JsonlSink
 
         self.options = options
@@ -104,7 +104,7 @@ class Worker:
 
 def deepspeed(worker: Worker) -> None:
     """Train with DeepSpeed under torchrun: ZeRO stage 1 over gloo, and its own checkpoints every `every_steps`."""
-    from elaswave.lab.bench.trainers import deepspeed_engine, import_deepspeed
+    from elaswave.lab.bench.workloads.trainers import deepspeed_engine, import_deepspeed
 
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
     folder = worker.folder / CHECKPOINTS
@@ -123,7 +123,7 @@ def deepspeed(worker: Worker) -> None:
 def engine(worker: Worker) -> None:
     """Train with a stock DeepSpeed engine inside an ElasWave job."""
     from elaswave.integrations.deepspeed import elastic
-    from elaswave.lab.bench.trainers import import_deepspeed, settings
+    from elaswave.lab.bench.workloads.trainers import import_deepspeed, settings
 
     workload = worker.workload
     config = worker.workload.config
@@ -182,7 +182,7 @@ def trainer(worker: Worker) -> None:
 
     import elaswave as ew
     from elaswave.integrations.transformers import Trainer
-    from elaswave.lab.bench.deviation_pretrained import REPOSITORY, english_batches
+    from elaswave.lab.bench.fault_injection.deviation_pretrained import REPOSITORY, english_batches
 
     config = worker.workload.config
     with ew.join(config) as job:

@@ -18,7 +18,7 @@ from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
-    from elaswave.lab.bench.result import Result
+    from elaswave.lab.bench.harness.result import Result
 
 BENCHES = {
     "accelerator": "checks that need a GPU: identical results, a worker's failure, the step time compared with torch",
@@ -59,8 +59,8 @@ def run(argv: Sequence[str]) -> int:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **added})
     from rich.console import Console
 
-    from elaswave.lab.bench.result import PROGRESS, as_json, as_table, machine
-    from elaswave.lab.bench.standstill import failing_at_standstill
+    from elaswave.lab.bench.harness.result import PROGRESS, as_json, as_table, machine
+    from elaswave.lab.bench.harness.watchdog import failing_at_standstill
 
     bench = importlib.import_module(f"elaswave.lab.bench.{args.bench}")
     options = _options(args.bench, bench.add_arguments, args.rest)
@@ -93,7 +93,7 @@ def run(argv: Sequence[str]) -> int:
 
 def _so_far(make: "Callable[[], Result] | None", name: str) -> "Result | None":
     """Return what was measured until the signal `name` stopped the bench, or None if that is too little to show."""
-    from elaswave.lab.bench.result import STOPPED
+    from elaswave.lab.bench.harness.result import STOPPED
 
     try:
         result = None if make is None else make()

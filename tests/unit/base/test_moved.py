@@ -27,7 +27,7 @@ def test_what_is_in_a_package_that_has_moved_is_found_too():
     from elaswave.bench import forked, published
 
     assert published is importlib.import_module("elaswave.lab.bench.published")
-    assert forked is importlib.import_module("elaswave.lab.bench.forked")
+    assert forked is importlib.import_module("elaswave.lab.bench.harness.forked")
 
 
 def test_what_has_not_moved_keeps_its_name():

@@ -7,7 +7,7 @@ import torch
 from support.two_teachers import Errors, first_task, of_minimum, second_task
 
 from elaswave.continual import binary
-from elaswave.lab.bench.binary_nets import BETA, FIRST_ALPHA, THEORY
+from elaswave.lab.bench.continual_learning.binary_nets import BETA, FIRST_ALPHA, THEORY
 
 
 def fields(*shape: int, seed: int = 0) -> torch.Tensor:

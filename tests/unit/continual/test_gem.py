@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elaswave.continual.gem import RIDGE, EpisodicMemory, nearest_multiples
-from elaswave.lab.bench.perceptrons import initial, logits, loss_of
+from elaswave.lab.bench.continual_learning.perceptrons import initial, logits, loss_of
 
 pytest.importorskip("scipy")
 TASKS, SAMPLES, FEATURES, CLASSES = 4, 9, 12, 5

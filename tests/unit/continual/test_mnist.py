@@ -9,7 +9,7 @@ from elaswave.config import load
 from elaswave.continual import mnist
 from elaswave.engines.pipeline.data.dataset import build_dataset, task_span_of
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import gem_protocol
+from elaswave.lab.bench.continual_learning import gem_protocol
 
 pytest.importorskip("mlxtend")
 

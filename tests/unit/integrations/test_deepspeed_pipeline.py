@@ -8,7 +8,7 @@ from torch.nn.functional import cross_entropy
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.integrations.deepspeed.pipeline import Pipeline
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 
 pipe, pytestmark = Lazy("deepspeed.pipe"), needs("deepspeed", "deepspeed")
 

@@ -4,7 +4,7 @@ import torch
 
 from elaswave.config import Model
 from elaswave.engines.pipeline.execution.layers import Layers
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.lab.images import Mixer, Patches
 
 SHAPE = Model(name="mixer", layers=2, width=16, sequence_length=64, patch=2, classes=10, dropout=0.1)

@@ -62,7 +62,7 @@ def test_what_is_neither_a_module_nor_a_file_is_left_to_python(words: list[str])
     [
         (["train.py"], "import elaswave", True),
         (["-m", "train"], "import elaswave", True),
-        (["-m", "elaswave.lab.bench.accelerator_parts"], "", True),
+        (["-m", "elaswave.lab.bench.parts.accelerator_checks"], "", True),
         (["train.py"], "import torch", False),
         (["train.py"], "import elaswave\ndist.init_process_group()", False),
     ],

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from elaswave.lab.bench.metrics import WORDS
+from elaswave.lab.bench.harness.metrics import WORDS
 from elaswave.lab.cli.bench import run
 
 
@@ -28,7 +28,7 @@ def bench(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
         metrics = {metric for of_contender in result["contenders"].values() for metric in of_contender}
         unknown = [metric for metric in metrics if not WORDS.keys() & metric.split(", ")]
         has_made_up_parts = isinstance(instead.get("PARTS"), dict)
-        assert has_made_up_parts or not unknown, "give them words in lab/bench/metrics.py"
+        assert has_made_up_parts or not unknown, "give them words in lab/bench/harness/metrics.py"
         return result
 
     return call

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from elaswave.lab.bench.metrics import HIGHER_IS_BETTER, LOWER_IS_BETTER, NEITHER_IS_BETTER, WORDS
-from elaswave.lab.bench.result import (
+from elaswave.lab.bench.harness.metrics import HIGHER_IS_BETTER, LOWER_IS_BETTER, NEITHER_IS_BETTER, WORDS
+from elaswave.lab.bench.harness.result import (
     Result,
     as_json,
     as_table,

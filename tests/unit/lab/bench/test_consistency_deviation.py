@@ -9,9 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from elaswave.errors import BenchError
-from elaswave.lab.bench.campaign import CaseResult, case_of
 from elaswave.lab.bench.consistency import failure_report
-from elaswave.lab.bench.miniature import MiniJob
+from elaswave.lab.bench.fault_injection.campaign import CaseResult, case_of
+from elaswave.lab.bench.harness.local_job import MiniJob
 
 BEHAVIOURS = {"rank-keyed RNG", "dropped batch", "float32 ring"}
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from elaswave.faults.fault import Fault
 from elaswave.faults.kinds import Hold, Kill, Stop
 from elaswave.faults.scenario import load, scenario_toml
-from elaswave.lab.bench.schedules import FaultSchedule, random_faults
+from elaswave.lab.bench.fault_injection.schedules import FaultSchedule, random_faults
 from elaswave.run.events import Phase, StepPart
 
 SEEDS = st.integers(0, 10**9)

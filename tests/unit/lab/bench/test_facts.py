@@ -9,7 +9,7 @@ from support.tiny_gpt2 import save_tiny_gpt2
 from elaswave.continual.classp import CLASSP
 from elaswave.continual.ewc import mean_squares
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import facts
+from elaswave.lab.bench.continual_learning import facts
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import torch
 
 from elaswave.continual import mnist
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import gem_protocol
-from elaswave.lab.bench.gem_protocol import BENCHMARKS, CLASSP, GEM, ONLINE, TUNED, BatchEwc
-from elaswave.lab.bench.perceptrons import Run, logits, loss_of
-from elaswave.lab.bench.result import Result
+from elaswave.lab.bench.continual_learning import gem_protocol
+from elaswave.lab.bench.continual_learning.gem_protocol import BENCHMARKS, CLASSP, GEM, ONLINE, TUNED, BatchEwc
+from elaswave.lab.bench.continual_learning.perceptrons import Run, logits, loss_of
+from elaswave.lab.bench.harness.result import Result
 
 pytest.importorskip("mlxtend")
 PERMUTED = BENCHMARKS["gem, permuted"]

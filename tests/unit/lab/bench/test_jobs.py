@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from elaswave.lab.bench.jobs import (
+from elaswave.lab.bench.harness.jobs import (
     FaultKind,
     LoggedCommit,
     first_commit_of_replacement,

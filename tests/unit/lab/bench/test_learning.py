@@ -13,9 +13,9 @@ from torch.nn import functional
 from elaswave.continual import tasks
 from elaswave.continual.tasks import STREAMS, Stream, interval, permuted_digits
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import language, perceptrons
 from elaswave.lab.bench.continual import Experiment
-from elaswave.lab.bench.perceptrons import (
+from elaswave.lab.bench.continual_learning import language, perceptrons
+from elaswave.lab.bench.continual_learning.perceptrons import (
     CLASSP_FREE,
     DRAWS,
     EWC_SEPARATE,
@@ -25,7 +25,7 @@ from elaswave.lab.bench.perceptrons import (
     state_multiple,
     train,
 )
-from elaswave.lab.bench.result import at_least, spread
+from elaswave.lab.bench.harness.result import at_least, spread
 
 JUDGED = [100, 101, 102]
 SMALL = Stream(make=partial(permuted_digits, tasks=2), epochs=1)

@@ -8,7 +8,8 @@ import torch
 from support.lazy import needs
 
 from elaswave.continual.tasks import Stream, permuted_digits
-from elaswave.lab.bench import binary_nets, styles
+from elaswave.lab.bench import styles
+from elaswave.lab.bench.continual_learning import binary_nets
 
 SMALL = Stream(make=lambda seed: permuted_digits(seed, tasks=2), epochs=1)
 pytestmark = needs("bench", "sklearn")

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.errors import BenchError
-from elaswave.lab.bench.jobs import Processes, RecoveryCost
+from elaswave.lab.bench.harness.jobs import Processes, RecoveryCost
 from elaswave.lab.cli.bench import run
 from elaswave.run.event_files import JsonlSink
 
@@ -69,7 +69,7 @@ def test_larger_sizes_are_drawn_out_along_a_line_and_never_shrink(bench, tmp_pat
         *(*words, "--folder", str(tmp_path / "mttr")),
         once=once,
         Starter=lambda: SimpleNamespace(close=lambda: None),
-        repair=SimpleNamespace(
+        communicator_rebuild=SimpleNamespace(
             measure=lambda *_: {"edit": {"recovered_ms": [1000.0]}}, EDIT="edit", PARTIAL="edit", FULL="edit"
         ),
         _phases=lambda starter, config, size, folder: {"plan_s": 0.01 * size, "detect_s": 0.1 - 0.001 * size},

@@ -11,8 +11,10 @@ from elaswave.base.device import CPU
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.dvfs.governor import Governor, WorkerLocation
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import paced, paper, sizes, snapshot, throughput_jobs
-from elaswave.lab.bench.jobs import LoggedCommit, RecoveryCost, outcome
+from elaswave.lab.bench import paper, snapshot
+from elaswave.lab.bench.harness.jobs import LoggedCommit, RecoveryCost, outcome
+from elaswave.lab.bench.parts import throughput_jobs
+from elaswave.lab.bench.workloads import fixed_time_layers, sizes
 from elaswave.lab.cli.bench import BENCHES, run
 from elaswave.run.events import Recorder
 
@@ -45,7 +47,7 @@ def folder(bench, tmp_path, monkeypatch):
     monkeypatch.setattr(sizes, "copy_s", lambda num_bytes: num_bytes / 4e9)
     monkeypatch.setattr("elaswave.lab.bench.mttr._check_installed", lambda contenders: None)
     monkeypatch.setattr(throughput_jobs, "measure", rates)
-    monkeypatch.setattr("elaswave.lab.bench.miniature.Starter", lambda *modules: open(os.devnull))  # noqa: SIM115
+    monkeypatch.setattr("elaswave.lab.bench.harness.local_job.Starter", lambda *modules: open(os.devnull))  # noqa: SIM115
     words = ["--repetitions", "1", "--contenders", *(name.replace("-", " ") for name in LOST_S)]
     results = {
         "large": bench("mttr", "--sizes", "100", "400", *words, "--folder", str(tmp_path / "large"), once=once),
@@ -144,14 +146,14 @@ def test_snapshots_by_size_are_the_default_ones():
 
 
 def test_sleeping_layers_follow_a_simulated_clock_and_nothing_else_does(monkeypatch):
-    monkeypatch.setattr(paced, "DEVICE", paced.Device())
+    monkeypatch.setattr(fixed_time_layers, "DEVICE", fixed_time_layers.Device())
     governor = Governor(from_mapping({"dvfs": {"backend": "simulated"}}), Recorder())
     throughput_jobs._follow_clock(governor)
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=[0]))
     assert governor.throttled(nullcontext, CPU, lambda: None) is nullcontext
-    assert paced.DEVICE.clock_slowdown() == 1
+    assert fixed_time_layers.DEVICE.clock_slowdown() == 1
     monkeypatch.setattr(Governor, "slowdown", 0.9)
-    assert paced.DEVICE.clock_slowdown() == 0.9
+    assert fixed_time_layers.DEVICE.clock_slowdown() == 0.9
 
 
 def commit(slot, step, t, pid=1):

@@ -10,8 +10,8 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from elaswave.lab.bench import control_costs
-from elaswave.lab.bench.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete, spread
+from elaswave.lab.bench.harness.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete, spread
+from elaswave.lab.bench.scaling import control_costs
 from elaswave.lab.cli.bench import run
 
 

@@ -2,7 +2,7 @@
 
 import os
 
-from elaswave.lab.bench.vitals import Sample, growth, sample_process
+from elaswave.lab.bench.parts.soak_leaks import Sample, growth, sample_process
 
 
 def sample(number: int, memory_bytes: int, files: int = 20) -> Sample:

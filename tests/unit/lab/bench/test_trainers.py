@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.config import Config
-from elaswave.lab.bench import part_meter
-from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, PARTS, REDUCE, PartMeter, counter
-from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
-from elaswave.lab.bench.trainers import settings
+from elaswave.lab.bench.harness import step_profiler
+from elaswave.lab.bench.harness.process_memory import forget_peak, now_bytes, peak_bytes
+from elaswave.lab.bench.harness.step_profiler import BACKWARD, FORWARD, PARTS, REDUCE, PartMeter, counter
+from elaswave.lab.bench.workloads.trainers import settings
 from elaswave.run.events import Phase, StepPart
 
 MIB = 1 << 20
@@ -19,7 +19,7 @@ MIB = 1 << 20
 def counting(monkeypatch, *, machine: bool) -> list[int]:
     """Has counts come from a list; of instructions, or of time."""
     counts: list[int] = []
-    monkeypatch.setattr(part_meter, "counter", lambda: (lambda: counts.pop(0)) if machine else None)
+    monkeypatch.setattr(step_profiler, "counter", lambda: (lambda: counts.pop(0)) if machine else None)
     monkeypatch.setattr(time, "process_time_ns", lambda: counts.pop(0))
     return counts
 

@@ -14,7 +14,7 @@ from torch.nn import functional
 from elaswave import LayerSpec
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.max_norm import NormLimit
 
 

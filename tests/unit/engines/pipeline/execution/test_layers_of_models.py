@@ -10,7 +10,7 @@ from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.modules import DeferredProducts, backward, split_linears
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, set_streams
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.rng_resharding import Streams
 
 SAMPLES = (3, 11, 8)

@@ -30,7 +30,7 @@ from torch.nn import functional
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError, NumericsError
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 
 ALL = ((0, LAYERS),)
 DTYPES = [torch.float32, torch.bfloat16]

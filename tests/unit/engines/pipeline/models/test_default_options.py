@@ -12,7 +12,7 @@ from elaswave.engines.pipeline.models.build import adapt, build_model
 from elaswave.engines.pipeline.models.cutting import find_parts, shell_of
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, use_keyed_dropouts
 from elaswave.engines.pipeline.pretrained import LoadedLM
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 HEADS = {"num_key_value_heads": 2, "head_dim": 8}

@@ -6,7 +6,7 @@ import torch
 from elaswave.config import Model
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.transformer import MASK, Encoder
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 
 SHAPE = Model(name="encoder", layers=2, width=32, heads=4, sequence_length=8, dropout=0.1)
 TOKENS = torch.tensor([[3, MASK, 5, 6, 7, 8, MASK, 9], [MASK, 4, 5, 6, MASK, 8, 9, 10]])

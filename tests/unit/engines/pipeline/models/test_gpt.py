@@ -6,7 +6,7 @@ import torch
 from elaswave.config import Model
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.transformer import GPT
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 
 SHAPE = Model(layers=2, width=32, heads=4, sequence_length=16, dropout=0.1)
 

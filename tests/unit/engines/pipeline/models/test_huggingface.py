@@ -11,7 +11,7 @@ from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.workload import WholeModel
+from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.checkpoint.export import export
 from elaswave.state.checkpoint.folders import resolve
 from elaswave.train import train

@@ -1,0 +1,235 @@
+"""Runs of the equivalence campaign: derives a job with faults from a seed, and compares it bitwise with one worker."""
+
+import random
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from elaswave.config import (
+    LOOP_MODEL_NAME,
+    Config,
+    Precision,
+    Schedule,
+    SnapshotMode,
+    Transport,
+    ZeroLayout,
+    from_mapping,
+)
+from elaswave.errors import BenchError
+from elaswave.faults.checker import check, violations
+from elaswave.faults.scenario import scenario_toml
+from elaswave.lab.bench import train
+from elaswave.lab.bench.fault_injection.schedule_runner import Conductor
+from elaswave.lab.bench.fault_injection.schedules import FaultSchedule, random_faults
+from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.reports.history import History
+from elaswave.reports.runs import read_history
+
+STEPS = 24
+RUN_TIMEOUT_S = 300.0
+SUSPICION_S = 2.0
+STANDBYS = (0, 2, 2, 0, 0)  # by seed; no other choice has a period of five, so all of them are made with and without
+LOOPS = {"sharded": "FSDP2", "loop": "own loop"}
+MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
+    "gpt": {},
+    "tied gpt": {"model": {"tied": True}},
+    "encoder": {"model": {"name": "encoder"}, "data": {"source": "masked"}},
+    "mixer": {"model": {"name": "mixer", "sequence_length": 64, "patch": 4}, "data": {"source": "digits"}},
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobShape:
+    stages: int
+    replicas: int
+    program: str = "layers"  # see `train.program`
+
+    @property
+    def loop(self) -> bool:
+        """Whether the script has a training loop of its own."""
+        return self.program != "layers"
+
+    @property
+    def workers(self) -> int:
+        return self.stages * self.replicas
+
+    def __str__(self) -> str:
+        return f"{self.stages}x{self.replicas}" if not self.loop else f"{LOOPS[self.program]} over {self.replicas}"
+
+
+GRIDS = (
+    *(JobShape(stages=s, replicas=r) for s, r in ((2, 2), (4, 2), (2, 3), (1, 4), (4, 1))),
+    *(JobShape(stages=1, replicas=4, program=program) for program in LOOPS),
+)
+TEXT_MODELS = "gpt", "tied gpt"  # that loops train
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Case:
+    seed: int
+    grid: JobShape
+    model: str
+    config: Config
+    schedule: FaultSchedule
+
+    @property
+    def identity(self) -> tuple[str, Precision, str]:
+        """The settings that decide the result; cases with the same identity share a reference run."""
+        return self.model, self.config.training.precision, self.grid.program
+
+    def __str__(self) -> str:
+        words = [f"{self.grid} with standbys" if self.schedule.standbys else str(self.grid), self.model]
+        if self.grid.loop:
+            return ", ".join([*words, str(self.config.elasticity.transport)])
+        parallel = self.config.parallelism
+        snapshot = self.config.snapshot
+        words += [str(self.config.training.precision), f"ZeRO {parallel.zero_layout}"]
+        words += [str(parallel.schedule)] if parallel.stages > 1 else []
+        words += [f"{parallel.virtual_stages} chunks per stage"] if parallel.virtual_stages > 1 else []
+        words += ["fluid"] if parallel.fluid else []
+        words += ["recomputed activations"] if self.config.training.activation_checkpointing else []
+        words += [] if self.config.elasticity.background_migration else ["migration waited for"]
+        return ", ".join([*words, f"copies by {snapshot.mode}", str(self.config.elasticity.transport)])
+
+
+def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
+    """Derive a case from a seed: its grid, model, settings and schedule of faults."""
+    # Consecutive seeds go through all grids; each pass shifts the model, the precision and the schedule.
+    turn, column = divmod(seed, len(GRIDS))
+    grid = GRIDS[column]
+    models = TEXT_MODELS if grid.loop else tuple(MODELS)
+    model = models[(turn + column) % len(models)]
+    rng = random.Random(f"settings {seed}")
+    values = _values(model, list(Precision)[turn % len(Precision)], steps)
+    values["training"]["activation_checkpointing"] = rng.random() < 0.3
+    values["parallelism"] = {
+        "stages": grid.stages,
+        "schedule": list(Schedule)[(turn + column) % len(Schedule)],
+        "virtual_stages": 2 if grid.stages == 2 and rng.random() < 0.5 else 1,
+        "fluid": grid.stages > 1 and rng.random() < 0.4,
+        "zero_layout": rng.choice(list(ZeroLayout)),
+    }
+    values["snapshot"] = {"mode": rng.choice(list(SnapshotMode))}
+    values["elasticity"] |= {
+        "background_migration": rng.random() < 0.8,
+        "transport": rng.choice([Transport.AUTO, Transport.AUTO, Transport.TCP]),
+    }
+    config = from_mapping(values)
+    standbys = STANDBYS[seed % len(STANDBYS)]
+    schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies, standbys=standbys)
+    if grid.loop:
+        schedule.fit_engine(LOOP_MODEL_NAME)
+    return Case(seed=seed, grid=grid, model=model, config=config, schedule=schedule)
+
+
+def reference_config(case: Case) -> Config:
+    """Return the config of the case's training by one worker, without the settings that must not change a bit."""
+    return from_mapping(_values(case.model, case.config.training.precision, case.config.training.steps))
+
+
+def _values(model: str, precision: Precision, steps: int) -> dict[str, dict[str, Any]]:
+    """Return the settings, by section, that a run with faults shares with its reference run on one worker."""
+    return {
+        "model": {"layers": 2, "width": 32, "heads": 2, "sequence_length": 16, **MODELS[model].get("model", {})},
+        "data": dict(MODELS[model].get("data", {})),
+        "training": {"steps": steps, "train_batch_size": 16, "micro_batch_size": 2, "precision": precision},
+        "optimizer": {"warmup_steps": 2},
+        # workers that are held for the sake of the schedule must not be taken for hung
+        "elasticity": {
+            "collective_timeout_s": 120,
+            "wait_for_workers_s": 60,
+            "suspicion_s": SUSPICION_S,
+            "hang_factor": 0,
+        },
+        "run": {"progress": False},
+    }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CaseResult:
+    case: Case
+    tally: Counter[str]
+    points: Counter[str]
+    loss_deviation: float = 0.0
+    replicas: Mapping[int, int] = field(default_factory=dict)  # by step: whole pipelines that its workers could make up
+    mismatches: int = 0
+    failure: str = ""  # why it did not end, or what differs
+    folder: Path = Path()
+
+
+def reference_of(starter: Starter, folder: Path, case: Case) -> History:
+    """Run the case's training on one worker without faults, and return its history.
+
+    Raises BenchError when it did not end in time.
+    """
+    with MiniJob(starter, folder, workers=1, **_program(case, reference_config(case), folder)) as job:
+        return job.wait(RUN_TIMEOUT_S)
+
+
+def _program(case: Case, config: Config, folder: Path) -> dict[str, Any]:
+    words, variables = train.program(case.grid.program, config, folder)
+    return {"script": ("-m", *words), "variables": variables}
+
+
+def run_case(
+    starter: Starter, folder: Path, case: Case, reference: History, timeout_s: float = RUN_TIMEOUT_S
+) -> CaseResult:
+    """Run a case with its faults, and compare it with the `reference_of` a case of the same identity.
+
+    A run that fails is reported in the result, and raises nothing.
+    """
+    schedule = case.schedule
+    job = MiniJob(
+        starter,
+        folder,
+        workers=schedule.workers,
+        guests=schedule.guests,
+        faults=scenario_toml(schedule.faults),
+        suspicion_s=SUSPICION_S,
+        **_program(case, case.config, folder),
+    )
+    conductor = Conductor(job, schedule)
+    failure = ""
+    try:
+        conductor.run(timeout_s)
+    except BenchError as error:
+        failure = f"{error}\n{job.log()}"
+    finally:
+        job.stop()
+    history = read_history(folder)
+    wrong = differences(history, reference)
+    failure = failure or "\n".join(violations(check(folder)))
+    return CaseResult(
+        case=case,
+        tally=conductor.tally,
+        points=conductor.points,
+        loss_deviation=loss_deviation(history, reference),
+        replicas={commit.step: _replicas(history, commit.epoch, case.grid) for commit in history.commits},
+        mismatches=len(wrong),
+        failure=failure or (f"steps {sorted(wrong)} are not those of one worker" if wrong else ""),
+        folder=folder,
+    )
+
+
+def _replicas(history: History, epoch: int, grid: JobShape) -> int:
+    """Return how many whole pipelines the members of the view `epoch` could make up; at least 1."""
+    view = history.view_at(epoch)
+    return max(1, (len(view.members) if view is not None else grid.workers) // grid.stages)
+
+
+def differences(history: History, reference: History) -> set[int]:
+    """Return the steps that are missing, or whose digest or loss on some worker differs from the reference run."""
+    wanted = {commit.step: (commit.digest, commit.loss) for commit in reference.commits}
+    reported = [(commit.step, (commit.digest, commit.loss)) for commit in history.commits]
+    wrong = {step for step, values in reported if wanted.get(step) != values}
+    return wrong | (wanted.keys() - {step for step, _ in reported})
+
+
+def loss_deviation(history: History, reference: History) -> float:
+    """Return the mean absolute difference between a run's losses and the reference run's at the same steps."""
+    wanted = {commit.step: commit.loss for commit in reference.commits}
+    pairs = [(commit.loss, wanted.get(commit.step)) for commit in history.commits]
+    return fmean([abs(loss - other) for loss, other in pairs if loss is not None and other is not None] or [0.0])

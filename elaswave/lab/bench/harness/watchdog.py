@@ -1,0 +1,80 @@
+"""Fails a bench with an error message when it reports no progress and none of its processes works."""
+
+import os
+import signal
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from elaswave.base.processes import cpu_seconds, io_bytes
+from elaswave.errors import BenchError
+from elaswave.lab.bench.harness.result import Progress
+
+LOOK_S = 10.0
+LOOKS = 12  # in a row without a movement
+# Between two looks, heartbeats and polling stay below these.
+CPU_OF_ONE_S = 0.5
+CPU_OF_ALL_S = 5.0
+IO_BYTES = 1 << 20
+
+
+class Usage(NamedTuple):
+    cpu_s: float
+    io_bytes: int
+
+
+def has_moved(before: Mapping[int, Usage], now: Mapping[int, Usage]) -> bool:
+    """Return whether a process has begun, ended, computed, or moved data, as a download does.
+
+    Both arguments are by pid.
+    """
+    if before.keys() != now.keys():
+        return True
+    cpu_s = [usage.cpu_s - before[pid].cpu_s for pid, usage in now.items()]
+    has_moved_data = any(usage.io_bytes - before[pid].io_bytes >= IO_BYTES for pid, usage in now.items())
+    return has_moved_data or max(cpu_s) >= CPU_OF_ONE_S or sum(cpu_s) >= CPU_OF_ALL_S
+
+
+def _usages_from(pid: int) -> dict[int, Usage]:
+    """Return by pid the usage of a process and of its descendants, whichever thread has started them."""
+    usages = {pid: Usage(cpu_seconds(pid), io_bytes(pid))}
+    with suppress(OSError):  # it has just ended
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in children.read_text().split():
+                usages |= _usages_from(int(child))
+    return usages
+
+
+@contextmanager
+def failing_at_standstill(progress: Progress, look_s: float = LOOK_S) -> Iterator[None]:
+    """Raise BenchError in the main thread, wherever it waits, if the bench stands still within this context.
+
+    An alarm signal does that, as benches fork and must have no threads.
+
+    It does nothing if the caller has an alarm of its own, or if the kernel lists no children.
+    """
+    if signal.getitimer(signal.ITIMER_REAL)[0] or not Path("/proc/thread-self/children").exists():
+        yield
+        return
+    usages = _usages_from(os.getpid())
+    num_told = progress.num_told
+    still_looks = 0
+
+    def look(*_: object) -> None:
+        """Check for movement at each alarm, and raise BenchError after every `LOOKS` checks in a row without any."""
+        nonlocal usages, num_told, still_looks
+        before = usages
+        usages = _usages_from(os.getpid())
+        still_looks = 0 if progress.num_told != num_told or has_moved(before, usages) else still_looks + 1
+        num_told = progress.num_told
+        if still_looks and still_looks % LOOKS == 0:  # a bench may note the error, and go on with another contender
+            raise BenchError(f"nothing has moved for {still_looks * look_s:g} s; the bench was at: {progress.latest}")
+
+    handler = signal.signal(signal.SIGALRM, look)
+    signal.setitimer(signal.ITIMER_REAL, look_s, look_s)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, handler)

@@ -1,0 +1,294 @@
+"""How long communication takes to work again after a rank is gone: edited in place, rebuilt in part, rebuilt whole.
+
+The clock runs from the instant at which all survivors learn of the loss until the first all-reduce on each repaired
+group is done, on the slowest of them. Then all other groups are used once, so that nothing of the repair is left for
+later unseen. Rebuilds do not unblock a running operation: gloo's own timeout has to pass first. After
+https://arxiv.org/abs/2510.00606, figure 11.
+"""
+
+import os
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+from itertools import count
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
+
+from elaswave.communicator.dynamic import Mesh
+from elaswave.communicator.group import GroupSpec
+from elaswave.config import Transport
+from elaswave.errors import BenchError
+from elaswave.lab.bench.harness.forked import Rank, run_ranks
+from elaswave.lab.bench.harness.result import Measured, Result, Spread, Target, at_least, below, paired_ratios, spread
+from elaswave.lab.bench.train import LOOPBACK, ON_LOOPBACK
+
+GRIDS = {4: (4, 1), 8: (4, 2), 16: (4, 4), 32: (8, 4)}
+"""Ranks -> (data-parallel size, pipeline stages); rank = pipeline * stages + stage."""
+EDIT = "edit"
+EDIT_TCP = "edit over TCP"
+PARTIAL = "partial rebuild (new_group)"
+PARTIAL_BARE = "partial rebuild (bare ProcessGroupGloo)"
+BEST_PARTIAL = "faster partial rebuild"
+FULL = "full rebuild"
+FULL_LAZY = "full rebuild (TORCH_GLOO_LAZY_INIT=1)"
+CONTENDERS = (EDIT, EDIT_TCP, PARTIAL, PARTIAL_BARE, FULL, FULL_LAZY)
+LAZY = "TORCH_GLOO_LAZY_INIT"
+ELEMENTS = 1024
+TIMEOUT_S = 60.0
+QUIET_S = 0.05
+
+Groups = Mapping[str, Sequence[int]]  # name -> ranks of the job, in order
+AllReduce = Callable[[str, torch.Tensor], object]  # in a group of this rank, by name
+
+
+def groups_of(size: int) -> Groups:
+    """Return the data-parallel groups and then the pipeline groups of a job, without groups of a single rank."""
+    replicas, stages = GRIDS[size]
+    groups = {f"data {s}": [p * stages + s for p in range(replicas)] for s in range(stages)}
+    groups |= {f"pipeline {p}": [p * stages + s for s in range(stages)] for p in range(replicas)}
+    return {name: members for name, members in groups.items() if len(members) > 1}
+
+
+def build_groups(store: Store, prefix: str, rank: int, alive: Sequence[int], groups: Groups) -> dict[str, ProcessGroup]:
+    """Initialize torch.distributed among `alive` and create all groups; returns this rank's of more than one member."""
+    position = {member: index for index, member in enumerate(alive)}
+    timeout = timedelta(seconds=TIMEOUT_S)
+    where = {"store": PrefixStore(prefix, store), "rank": position[rank], "world_size": len(alive)}
+    dist.init_process_group("gloo", timeout=timeout, **where)
+    created = {
+        name: dist.new_group([position[member] for member in of if member in position]) for name, of in groups.items()
+    }
+    return {
+        name: group
+        for name, group in created.items()
+        if rank in groups[name] and isinstance(group, ProcessGroup) and group.size() > 1
+    }
+
+
+def rebuild_in_part(rank: int, survivors: Groups) -> dict[str, Any]:
+    """Rebuild groups that have lost a member, inside torch's world, which still contains the lost rank."""
+    own_groups = {name: list(members) for name, members in survivors.items() if rank in members and len(members) > 1}
+    return {name: dist.new_group(members, use_local_synchronization=True) for name, members in own_groups.items()}
+
+
+def rebuild_bare(store: Store, prefix: str, rank: int, survivors: Groups) -> dict[str, ProcessGroupGloo]:
+    """Rebuild groups that have lost a member with gloo's bare constructor, which skips torch's bookkeeping."""
+    timeout = timedelta(seconds=TIMEOUT_S)
+    return {
+        name: ProcessGroupGloo(PrefixStore(f"{prefix}.{name}", store), members.index(rank), len(members), timeout)
+        for name, members in survivors.items()
+        if rank in members and len(members) > 1
+    }
+
+
+class Contestant:
+    """One forked rank, which times every way of repairing its groups after the last rank has failed."""
+
+    def __init__(self, me: Rank, listener: socket.socket) -> None:
+        """Work out this rank's groups before and after the failure, and open its store and meshes. Collective.
+
+        Rank 0 hosts torch's TCP store on `listener`, as the store itself would listen on all interfaces.
+        """
+        torch.set_num_threads(1)
+        os.environ.update(ON_LOOPBACK)
+        self.me = me
+        self.lost = me.size - 1
+        self.groups = groups_of(me.size)
+        self.survivors = {name: [rank for rank in of if rank != self.lost] for name, of in self.groups.items()}
+        self.repaired = {name: of for name, of in self.survivors.items() if self.lost in self.groups[name]}
+        # This rank's groups, beginning with those that lose a member.
+        self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
+        timeout = timedelta(seconds=TIMEOUT_S)
+        self.store = dist.TCPStore(
+            LOOPBACK,
+            listener.getsockname()[1],
+            None,
+            me.rank == 0,
+            timeout,
+            wait_for_workers=False,
+            master_listen_fd=listener.detach() if me.rank == 0 else None,
+        )
+        self.laps: dict[str, list[tuple[float, float, float]]] = {name: [] for name in CONTENDERS}
+        self.meshes = {name: mesh(me, kind) for name, kind in ((EDIT, Transport.SHM), (EDIT_TCP, Transport.TCP))}
+        self.addresses = {name: self.me.exchange(links.address) for name, links in self.meshes.items()}
+        self._numbers = count(1)  # unique numbers for mesh epochs and store prefixes
+
+    def run(self, repetitions: int) -> dict[str, list[tuple[float, float, float]]]:
+        """Time every way of repair, and return the laps of each contender.
+
+        A lap has the seconds to repair groups and use them, the seconds to use all other groups, and the CPU seconds of
+        the former.
+        """
+        for name in self.meshes:
+            self._prepare(name, self.groups)()
+        for repetition in range(repetitions + 1):  # the first warms everything up
+            first = repetition % len(CONTENDERS)
+            for name in CONTENDERS[first:] + CONTENDERS[:first]:
+                (self._edited if name in self.meshes else self._time_rebuild)(name)
+        for links in self.meshes.values():
+            links.close()
+        return {name: laps[-repetitions:] for name, laps in self.laps.items()}
+
+    def _timed(self, name: str, repair: Callable[[], AllReduce]) -> None:
+        """Time one repair with the first use of the repaired groups, then the use of the others, as a lap of `name`.
+
+        `repair` returns a function that all-reduces in a group. All ranks call this; the lost one only waits. Raises
+        BenchError if a sum is wrong.
+        """
+        tensors = {group: torch.ones(ELEMENTS) for group in self.order}
+        own_groups = [group for group in self.order if len(self.survivors[group]) > 1]
+        start = self.me.meet()
+        if self.me.rank == self.lost:
+            self._meet_later()
+            self.me.meet()
+            return
+        cpu_s = time.process_time()
+        all_reduce = repair()
+        for group in own_groups:
+            if group in self.repaired:
+                all_reduce(group, tensors[group])
+        repaired_s = time.monotonic() - start
+        cpu_s = time.process_time() - cpu_s
+        start = self._meet_later()
+        for group in own_groups:
+            if group not in self.repaired:
+                all_reduce(group, tensors[group])
+        self.laps[name].append((repaired_s, time.monotonic() - start, cpu_s))
+        self._meet_later()
+        for group in own_groups:
+            if float(tensors[group][0]) != len(self.survivors[group]):
+                raise BenchError(f"{name}: the sum in group {group} is wrong: {float(tensors[group][0])}")
+
+    def _meet_later(self) -> float:
+        """Pause briefly, then meet the other ranks.
+
+        Without the pause, ranks that are done would wake the parent, which takes CPU time from ranks that are still
+        timed.
+        """
+        time.sleep(QUIET_S)
+        return self.me.meet()
+
+    def _time_rebuild(self, name: str) -> None:
+        """Time a rebuild of torch's process groups, which have been used and still contain the lost rank."""
+        os.environ[LAZY] = str(int(name == FULL_LAZY))  # gloo reads it when it makes a device
+        rank = self.me.rank
+        everyone = range(self.me.size)
+        first, second = (f"attempt-{next(self._numbers)}" for _ in range(2))
+        groups: dict[str, Any] = {**build_groups(self.store, first, rank, everyone, self.groups)}
+        for group in self.order:
+            dist.all_reduce(torch.ones(ELEMENTS), group=groups[group])
+        if name in (FULL, FULL_LAZY):
+            groups.clear()
+
+        def repair() -> AllReduce:
+            if name == PARTIAL:
+                groups.update(rebuild_in_part(rank, self.repaired))
+            elif name == PARTIAL_BARE:
+                groups.update(rebuild_bare(self.store, second, rank, self.repaired))
+            else:
+                dist.destroy_process_group()
+                groups.update(build_groups(self.store, second, rank, everyone[:-1], self.groups))
+            return lambda group, x: groups[group].allreduce([x]).wait()
+
+        self._timed(name, repair)
+        groups.clear()
+        dist.destroy_process_group()
+        self.me.meet()
+
+    def _prepare(self, name: str, groups: Groups) -> Callable[[], None]:
+        """Return a call that edits the mesh to these groups in the next epoch, with its arguments computed ahead."""
+        members = {member for group in groups.values() for member in group}
+        specs = {group: GroupSpec(tuple(map(worker_id, of))) for group, of in groups.items() if self.me.rank in of}
+        addresses = {worker_id(member): self.addresses[name][member] for member in members}
+        return partial(self.meshes[name].edit, next(self._numbers), addresses, specs)
+
+    def _edited(self, name: str) -> None:
+        """Time an edit of the mesh that removes the lost rank, then add that rank again for the next lap."""
+        links = self.meshes[name]
+        shrink = self._prepare(name, self.survivors)
+
+        def repair() -> AllReduce:
+            shrink()
+            return lambda group, x: links.group(group).all_reduce(x)
+
+        self._timed(name, repair)
+        grow = self._prepare(name, self.groups)
+        links.poll()
+        if self.me.rank == self.lost:
+            links.wait(lambda: not links.links)  # the survivors have closed them
+        self.me.meet()
+        grow()
+        for group in self.order:
+            links.group(group).all_reduce(torch.ones(ELEMENTS))
+        self.me.meet()
+
+
+def worker_id(rank: int) -> str:
+    return f"{rank:012x}"
+
+
+def mesh(me: Rank, transport: Transport) -> Mesh:
+    """Create this rank's end of a communicator between forked ranks."""
+    return Mesh(
+        worker_id=worker_id(me.rank), host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S
+    )
+
+
+def world(me: Rank, transport: Transport) -> Mesh:
+    """Create this rank's end of a communicator with one group of all ranks, named `world`."""
+    links = mesh(me, transport)
+    ids = tuple(map(worker_id, range(me.size)))
+    links.edit(1, dict(zip(ids, me.exchange(links.address), strict=True)), {"world": GroupSpec(ids)})
+    return links
+
+
+def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str, list[float]]]:
+    """Time the repairs among `size` ranks, and return milliseconds by contender, metric and repetition.
+
+    Wall times are those of the slowest survivor; CPU time is the survivors' mean.
+    """
+    measured = {}
+    # The last rank plays the failed one, and has no times.
+    with socket.create_server((LOOPBACK, 0)) as listener:
+        survivors = run_ranks(size, lambda me: Contestant(me, listener).run(repetitions), timeout_s)[:-1]
+    for name in CONTENDERS:
+        repaired, others, cpu = np.moveaxis(1e3 * np.array([laps[name] for laps in survivors]), 2, 0)  # (ranks, laps)
+        measured[name] = {
+            "recovered_ms": repaired.max(0).tolist(),
+            "every_group_used_ms": (repaired.max(0) + others.max(0)).tolist(),
+            "cpu_per_rank_ms": cpu.mean(0).tolist(),
+        }
+    return measured
+
+
+def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
+    """Return each contender's time relative to the edit's: to repair the groups, and until every group was used."""
+    repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
+    repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
+    ratios = {
+        f"{n} / {EDIT}, {size} ranks": spread(paired_ratios(of, repaired[EDIT]))
+        for n, of in repaired.items()
+        if n != EDIT
+    }
+    used = {name: measured[name]["every_group_used_ms"] for name in (EDIT, FULL, FULL_LAZY)}
+    for name in (FULL, FULL_LAZY):
+        ratios[f"{name} / {EDIT}, every group used, {size} ranks"] = spread(paired_ratios(used[name], used[EDIT]))
+    return ratios
+
+
+def targets_of(result: Result, sizes: Sequence[int]) -> list[Target]:
+    """Return the targets: from 16 ranks on, an edit beats rebuilds by the paper's factors; at 32 it is below 15 ms."""
+    targets = []
+    for size in (size for size in sizes if size >= 16):
+        for name, goal in ((FULL, 82), (BEST_PARTIAL, 3.6)):
+            beside = f"{name} / {EDIT}, {size} ranks"
+            targets.append(at_least(beside, result.ratios[beside], goal))
+    if 32 in sizes:
+        targets.append(below("edit at 32 ranks, ms", result.contenders[EDIT]["recovered_ms, 32 ranks"], 15))
+    return targets

@@ -1,0 +1,1 @@
+"""The models and training loops that benches time. Begin with `workload`, which all contenders train."""
