@@ -52,8 +52,8 @@ def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tenso
     """
     mean, variance = moments(field, beta)
     width = field.shape[-2]
-    spread = (x.square() @ variance / width).clamp_min(1e-30).sqrt()
-    return x @ mean / math.sqrt(width) + noise * spread
+    std = (x.square() @ variance / width).clamp_min(1e-30).sqrt()
+    return x @ mean / math.sqrt(width) + noise * std
 
 
 def beta_at(step: int, anneal_steps: int, top: float = 10.0) -> float:
@@ -70,8 +70,8 @@ def perceptron_loss(field: Tensor, x: Tensor, y: Tensor, beta: float = 1.0) -> T
     `field` is (runs, inputs), `x` (runs, patterns, inputs) and `y` (runs, patterns), both of +1 and -1.
     """
     mean, variance = moments(field, beta)
-    sums = (mean[:, None] @ x.mT)[:, 0]  # rows times matrices: several times faster than matrices times columns
-    margin = y * sums / variance.sum(1, keepdim=True).sqrt()
+    mean_output = (mean[:, None] @ x.mT)[:, 0]  # rows times matrices: several times faster than matrices times columns
+    margin = y * mean_output / variance.sum(1, keepdim=True).sqrt()
     return -torch.special.log_ndtr(margin).sum(1)
 
 
@@ -116,19 +116,19 @@ class FieldAdam(ByParameter):
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
         """Take an Adam step on one parameter, pulled towards its prior, and renew the prior each step or task."""
-        first = state["exp_avg"]
-        second = state["exp_avg_sq"]
+        exp_avg = state["exp_avg"]
+        exp_avg_sq = state["exp_avg_sq"]
         prior = state["prior"]
         if group["strength"] and (step > 1 or not group["by_step"]):
-            slope = divergence_slope(weight, prior, beta_at(step, group["anneal_steps"]))
-            gradient = gradient.add(slope, alpha=group["strength"])
+            kl_gradient = divergence_slope(weight, prior, beta_at(step, group["anneal_steps"]))
+            gradient = gradient.add(kl_gradient, alpha=group["strength"])
         if group["by_step"]:
             prior.copy_(weight)
-        first.mul_(group["beta1"]).add_(gradient, alpha=1 - group["beta1"])
-        second.mul_(group["beta2"]).addcmul_(gradient, gradient, value=1 - group["beta2"])
+        exp_avg.mul_(group["beta1"]).add_(gradient, alpha=1 - group["beta1"])
+        exp_avg_sq.mul_(group["beta2"]).addcmul_(gradient, gradient, value=1 - group["beta2"])
         if group["weight_decay"]:
             weight.mul_(1 - group["lr"] * group["weight_decay"])
-        root = second.div(1 - group["beta2"] ** step).sqrt_().add_(group["eps"])
-        weight.addcdiv_(first, root, value=-group["lr"] / (1 - group["beta1"] ** step))
+        denominator = exp_avg_sq.div(1 - group["beta2"] ** step).sqrt_().add_(group["eps"])
+        weight.addcdiv_(exp_avg, denominator, value=-group["lr"] / (1 - group["beta1"] ** step))
         if step in group["task_ends"] and not group["by_step"]:
             prior.copy_(weight)

@@ -56,20 +56,20 @@ class CLASSP(ByParameter):
         """
         is_first_task = step <= group["first_task_steps"]
         power = group["power"]
-        total = state["grad_sum"]
+        grad_sum = state["grad_sum"]
         if group["weight_decay"]:
             gradient = gradient.add(weight, alpha=group["weight_decay"])
-        later = group["later_threshold"]
-        if threshold := group["threshold"] if is_first_task or later is None else later:
-            is_large = (
+        later_threshold = group["later_threshold"]
+        if threshold := group["threshold"] if is_first_task or later_threshold is None else later_threshold:
+            above_threshold = (
                 (gradient.square() - threshold).sign().clamp(min=0.0)
             )  # a mask of 0 and 1; a NaN gradient stays NaN
-            gradient = gradient * is_large
+            gradient = gradient * above_threshold
         if power == 2:
-            total.addcmul_(gradient, gradient)
+            grad_sum.addcmul_(gradient, gradient)
         else:
-            total.add_(gradient.abs().pow(power))
+            grad_sum.add_(gradient.abs().pow(power))
         if is_first_task or not group["apply_decay"]:
             weight.add_(gradient, alpha=-group["lr"])
         else:
-            weight.addcdiv_(gradient, (total + group["eps"]).pow(1 / power), value=-group["lr"])
+            weight.addcdiv_(gradient, (grad_sum + group["eps"]).pow(1 / power), value=-group["lr"])

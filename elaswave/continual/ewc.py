@@ -15,20 +15,20 @@ from torch import Tensor, nn
 from elaswave.continual.fisher import Penalty
 from elaswave.continual.shards import local, placed_like, unsharded
 
-Spring = tuple[Tensor, Tensor]  # importance and anchor
+PenaltyTerm = tuple[Tensor, Tensor]  # importance and anchor
 
 
-def joined(spring: Spring | None, added: Tensor, weight: Tensor, *, online: bool) -> Spring:
+def merge_terms(earlier: PenaltyTerm | None, added: Tensor, weight: Tensor, *, online: bool) -> PenaltyTerm:
     """Merge a weight's earlier EWC penalty with a new one of importance `added`, anchored at the current weight.
 
     Each is an (importance, anchor) pair. The merged anchor is their weighted mean; with `online`, the current weight.
     """
-    held, anchor = spring or (torch.zeros_like(added), weight)
-    importance = held + added
+    earlier_importance, anchor = earlier or (torch.zeros_like(added), weight)
+    importance = earlier_importance + added
     if online:
         return importance, weight.clone()
-    share = torch.where(importance > 0, added / importance, 0.5)  # of the new spring
-    return importance, anchor + share * (weight - anchor)
+    new_share = torch.where(importance > 0, added / importance, 0.5)  # of the new spring
+    return importance, anchor + new_share * (weight - anchor)
 
 
 class ElasticWeights(Penalty):
@@ -80,7 +80,7 @@ class ElasticWeights(Penalty):
         Weights don't change during a measurement, so the springs of its steps merge into that of the whole task.
         """
         earlier = (local(self.importances[name]), local(self.anchors[name])) if name in self.anchors else None
-        importance, anchor = joined(earlier, added, local(parameter).to(added.dtype), online=self._online)
+        importance, anchor = merge_terms(earlier, added, local(parameter).to(added.dtype), online=self._online)
         self.importances[name] = placed_like(importance, parameter)
         self.anchors[name] = placed_like(anchor, parameter)
 
@@ -95,24 +95,24 @@ class ElasticWeights(Penalty):
 
         It does nothing before the first measurement, and sends nothing.
         """
-        for parameter, importance, stretch in self._offsets_from_anchors():
+        for parameter, importance, offset in self._offsets_from_anchors():
             if not parameter.requires_grad:
                 continue
             # Not addcmul: fused kernels round by an element's place in its shard.
-            force = stretch.mul_(importance).mul_(self.strength)
+            penalty_gradient = offset.mul_(importance).mul_(self.strength)
             if parameter.grad is None:
-                parameter.grad = placed_like(force.to(parameter.dtype), parameter)
+                parameter.grad = placed_like(penalty_gradient.to(parameter.dtype), parameter)
                 continue
             if parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_dense()
-            local(parameter.grad).add_(force)
+            local(parameter.grad).add_(penalty_gradient)
 
     @torch.no_grad()
     def penalty(self) -> float:
         """Return the penalty's value, for a log. With a sharded model all workers call this together."""
         total = 0.0
-        for parameter, importance, stretch in self._offsets_from_anchors():
-            total += float(unsharded(placed_like(importance * stretch.square(), parameter).sum()))
+        for parameter, importance, offset in self._offsets_from_anchors():
+            total += float(unsharded(placed_like(importance * offset.square(), parameter).sum()))
         return total * self.strength / 2
 
 
@@ -120,27 +120,29 @@ class EWC:
     """Elastic weight consolidation for plain named tensors and given importances, for experiments without a job."""
 
     def __init__(self, strength: float, *, online: bool = False) -> None:
-        """Start without a penalty; `springs` will hold each parameter's (importance, anchor) pair.
+        """Start without a penalty; `terms` will hold each parameter's (importance, anchor) pair.
 
         With `online`, weights are pulled to where the last task left them; otherwise every task pulls to its own end.
         """
         self.strength = strength
         self._online = online
-        self.springs: dict[str, Spring] = {}
+        self.terms: dict[str, PenaltyTerm] = {}
 
     @torch.no_grad()
     def consolidate(self, fisher: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
         """End a task: add its importances `fisher` to the penalty, anchored at the `weights` that the task leaves."""
         for name, added in fisher.items():
-            self.springs[name] = joined(self.springs.get(name), added, weights[name].detach(), online=self._online)
+            self.terms[name] = merge_terms(self.terms.get(name), added, weights[name].detach(), online=self._online)
 
     def penalty(self, weights: Mapping[str, Tensor]) -> Tensor:
         """Return the penalty strength / 2 * sum of importance * (w - anchor)^2, as a scalar.
 
         It omits the constant from springs of several tasks that pull against each other, which moves no weight.
         """
-        parts = [(stiff * (weights[name] - anchor).square()).sum() for name, (stiff, anchor) in self.springs.items()]
-        return torch.stack(parts).sum() * (self.strength / 2) if parts else torch.zeros(())
+        penalties = [
+            (importance * (weights[name] - anchor).square()).sum() for name, (importance, anchor) in self.terms.items()
+        ]
+        return torch.stack(penalties).sum() * (self.strength / 2) if penalties else torch.zeros(())
 
     @torch.no_grad()
     def pull(self, parameters: Mapping[str, Tensor]) -> None:
@@ -148,7 +150,7 @@ class EWC:
 
         Before the reduction, the penalty would be counted once for each rank.
         """
-        for name, (importance, anchor) in self.springs.items():
+        for name, (importance, anchor) in self.terms.items():
             gradient = parameters[name].grad
             assert gradient is not None, "call backward before"
             gradient.addcmul_(importance, parameters[name] - anchor, value=self.strength)
@@ -296,7 +298,7 @@ class ElasticSGD(ByParameter):
         options = self.defaults
         if not options["per_sample"]:
             return None
-        return lambda step: estimated_steps(step, options["task_ends"], options["fisher_steps"]) > 0
+        return lambda step: fisher_steps_so_far(step, options["task_ends"], options["fisher_steps"]) > 0
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
         """Take an SGD step on one parameter with the penalty's pull, and estimate its importance as a task ends.
@@ -304,31 +306,33 @@ class ElasticSGD(ByParameter):
         A task's last `fisher_steps` steps sum squared gradients, and with `per_sample` leave the weight unchanged. The
         very last one adds their mean to the importance, and moves the anchor.
         """
-        summed = estimated_steps(step, group["task_ends"], group["fisher_steps"])
-        if summed == 1:
+        num_summed = fisher_steps_so_far(step, group["task_ends"], group["fisher_steps"])
+        if num_summed == 1:
             state["squares"].zero_()
-        if summed and group["per_sample"]:
+        if num_summed and group["per_sample"]:
             state["squares"].add_(gradient)
         else:
-            if summed:
+            if num_summed:
                 state["squares"].addcmul_(gradient, gradient)
-            pull = (weight - state["anchor"]).mul_(state["importance"])
-            slope = gradient.add(pull, alpha=group["strength"])
+            penalty_gradient = (weight - state["anchor"]).mul_(state["importance"])
+            total_gradient = gradient.add(penalty_gradient, alpha=group["strength"])
             if group["weight_decay"]:
-                slope.add_(weight, alpha=group["weight_decay"])
-            weight.add_(slope, alpha=-group["lr"])
+                total_gradient.add_(weight, alpha=group["weight_decay"])
+            weight.add_(total_gradient, alpha=-group["lr"])
         if step not in group["task_ends"]:
             return
-        added = state["squares"] / summed
+        added = state["squares"] / num_summed
         state["importance"].add_(added)
         if group["online"]:
             state["anchor"].copy_(weight)
         else:
-            share = torch.where(state["importance"] > 0, added / state["importance"], 1.0)  # of the task in all so far
-            state["anchor"].addcmul_(share, weight - state["anchor"])
+            new_share = torch.where(
+                state["importance"] > 0, added / state["importance"], 1.0
+            )  # of the task in all so far
+            state["anchor"].addcmul_(new_share, weight - state["anchor"])
 
 
-def estimated_steps(step: int, task_ends: Sequence[int], fisher_steps: int) -> int:
+def fisher_steps_so_far(step: int, task_ends: Sequence[int], fisher_steps: int) -> int:
     """Return how many steps have gone into the current task's importance estimate, up to and including `step`.
 
     Only the last `fisher_steps` steps before one of the `task_ends` count; for any other step the result is 0. Steps

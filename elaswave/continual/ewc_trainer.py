@@ -48,10 +48,10 @@ MEASURING_ARGUMENTS: Mapping[str, Any] = {
 """Trainer arguments for one pass over all samples that leaves no trace. Batch sizes stay, as a DeepSpeed config may
 prescribe them."""
 
-_hosts = WeakKeyDictionary[Penalty, ref[torch.optim.Optimizer]]()
+_storing_optimizers = WeakKeyDictionary[Penalty, ref[torch.optim.Optimizer]]()
 
 
-def _host(optimizer: Any, ewc: Penalty) -> None:
+def _store_in_optimizer(optimizer: Any, ewc: Penalty) -> None:
     """Make the importances part of this optimizer's state, so that snapshots and checkpoints include them.
 
     An optimizer that had them before stops saving them. The optimizer's methods are wrapped, because some optimizers
@@ -59,16 +59,16 @@ def _host(optimizer: Any, ewc: Penalty) -> None:
     """
     while isinstance(optimizer, AcceleratedOptimizer):
         optimizer = optimizer.optimizer
-    _hosts[ewc] = ref(optimizer)
-    kind = type(optimizer)
+    _storing_optimizers[ewc] = ref(optimizer)
+    optimizer_class = type(optimizer)
 
     def state_dict() -> dict[str, Any]:
         """Return the optimizer's state with the importances, unless a later optimizer stores those by now."""
-        state = kind.state_dict(optimizer)
-        return {**state, KEY: ewc.state_dict()} if _hosts[ewc]() is optimizer else state
+        state = optimizer_class.state_dict(optimizer)
+        return {**state, KEY: ewc.state_dict()} if _storing_optimizers[ewc]() is optimizer else state
 
     def load_state_dict(state_dict: Mapping[str, Any]) -> None:
-        kind.load_state_dict(optimizer, {key: value for key, value in state_dict.items() if key != KEY})
+        optimizer_class.load_state_dict(optimizer, {key: value for key, value in state_dict.items() if key != KEY})
         if KEY in state_dict:
             ewc.load_state_dict(state_dict[KEY])
 
@@ -76,7 +76,7 @@ def _host(optimizer: Any, ewc: Penalty) -> None:
     optimizer.load_state_dict = load_state_dict
 
 
-class _Calls(TrainerCallback):
+class _HookCallback(TrainerCallback):
     def __init__(self, before_optimizer: Callable[[], None], at_end: Callable[[], None]) -> None:
         self._before_optimizer = before_optimizer
         self._at_end = at_end
@@ -88,25 +88,25 @@ class _Calls(TrainerCallback):
         self._at_end()
 
 
-class _KeepingImportances(Trainer):
+class _TrainerWithImportances(Trainer):
     """A Trainer that carries importances through a training, and from one training to the next."""
 
     model: Any
     optimizer: Any
     job: Any
 
-    def __init__(self, *args: Any, ewc: Penalty, **more: Any) -> None:
-        super().__init__(*args, **more)
+    def __init__(self, *args: Any, ewc: Penalty, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.ewc = ewc
-        self._given_job = more.get("job")
-        self._whole_state: dict[str, dict[str, Tensor]] | None = None
-        self.add_callback(_Calls(self._before_optimizer, self._gather_if_unsharded_next))
+        self._given_job = kwargs.get("job")
+        self._unsharded_state: dict[str, dict[str, Tensor]] | None = None
+        self.add_callback(_HookCallback(self._before_optimizer, self._gather_if_unsharded_next))
 
     def _before_optimizer(self) -> None:
         """Act on a step's gradients just before the optimizer steps: add the penalty's, or measure importances."""
         raise NotImplementedError
 
-    def create_optimizer(self, *args: Any, **more: Any) -> Any:
+    def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         """Create the optimizer as transformers does, and make the importances part of its state.
 
         The model is sharded by this point.
@@ -114,9 +114,9 @@ class _KeepingImportances(Trainer):
         if not any(module is self.ewc.model for module in self.model.modules()):
             why = "holds the weights of another model than the Trainer's; make it for that one, without model_init"
             raise ConfigError("ewc", type(self.ewc).__name__, why)
-        optimizer = super().create_optimizer(*args, **more)
+        optimizer = super().create_optimizer(*args, **kwargs)
         self.ewc.load_state_dict(self.ewc.state_dict())  # reloading shards the importances like their parameters
-        _host(self.optimizer, self.ewc)
+        _store_in_optimizer(self.optimizer, self.ewc)
         return optimizer
 
     def _gather_if_unsharded_next(self) -> None:
@@ -125,21 +125,21 @@ class _KeepingImportances(Trainer):
         With ZeRO-1 and 2, a job of the Trainer's own ends with the training, and its shards with it.
         """
         if self._given_job is None and not any(map(is_sharded, self.model.parameters())):
-            self._whole_state = {
+            self._unsharded_state = {
                 kind: {name: unsharded(tensor) for name, tensor in tensors.items()}
                 for kind, tensors in self.ewc.state_dict().items()
             }
 
-    def train(self, *args: Any, **more: Any) -> Any:
+    def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train as transformers does, then load the unsharded importances if they were gathered at the end."""
-        output = super().train(*args, **more)
-        if self._whole_state is not None:
-            self.ewc.load_state_dict(self._whole_state)
-            self._whole_state = None
+        output = super().train(*args, **kwargs)
+        if self._unsharded_state is not None:
+            self.ewc.load_state_dict(self._unsharded_state)
+            self._unsharded_state = None
         return output
 
 
-class EWCTrainer(_KeepingImportances):
+class EWCTrainer(_TrainerWithImportances):
     """An elastic `Trainer` whose steps add a penalty's gradient, after clipping. Its checkpoints have the importances.
 
     For a subclass of transformers' Trainer, such as TRL's, write `class Mine(EWCTrainer, SFTTrainer)`.
@@ -157,26 +157,26 @@ class EWCTrainer(_KeepingImportances):
         Call it on every worker, before or between trainings. It saves and logs nothing.
         """
         count_samples(samples)
-        with self._following_sharding(), self.ewc.measuring():
-            _Measurement(self, samples).train()
+        with self._updating_optimizer_if_sharded(), self.ewc.measuring():
+            _FisherTrainer(self, samples).train()
 
     @contextmanager
-    def _following_sharding(self) -> Iterator[None]:
+    def _updating_optimizer_if_sharded(self) -> Iterator[None]:
         """Switch the optimizer to the sharded parameters if the model is sharded within this context.
 
         A measurement may shard the model after the script has made its optimizer.
         """
         optimizer: Any = self.optimizer
-        wholes = {} if optimizer is None else dict(self.model.named_parameters())
+        before = {} if optimizer is None else dict(self.model.named_parameters())
         yield
         parameters = dict(self.model.named_parameters())
-        if replaced := {whole: parameters[name] for name, whole in wholes.items() if parameters[name] is not whole}:
+        if replaced := {old: parameters[name] for name, old in before.items() if parameters[name] is not old}:
             from elaswave.engines.sharded.optimizers import use_shards
 
             use_shards(optimizer, replaced)
 
 
-class _Measurement(_KeepingImportances):
+class _FisherTrainer(_TrainerWithImportances):
     """A Trainer that measures importances. A batch is a list of single samples, each with its own backward pass."""
 
     def __init__(self, trainer: EWCTrainer, samples: Any) -> None:
@@ -195,11 +195,11 @@ class _Measurement(_KeepingImportances):
         self._trainer._set_signature_columns_if_needed()
         self._signature_columns = self._trainer._signature_columns
 
-    def create_optimizer(self, *args: Any, **more: Any) -> Any:
+    def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
         """Create an optimizer that changes no weight, and only makes the job sum the measured parameters' gradients."""
         if not isinstance(self.optimizer, AcceleratedOptimizer):
             self.optimizer = resting_optimizer(self.ewc.parameters().values())
-        return super().create_optimizer(*args, **more)
+        return super().create_optimizer(*args, **kwargs)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
         """Accumulate the squared gradient of each sample of a batch, and return the batch's part of the mean loss.
@@ -209,16 +209,18 @@ class _Measurement(_KeepingImportances):
         """
         model.eval()
         samples = inputs["samples"]
-        total = torch.zeros((), device=self.args.device)
-        undo = mark_attributes(self._trainer)  # `compute_loss` may count tokens or collect metrics, as TRL's does
-        for number in range(self.args.per_device_train_batch_size):
+        loss_sum = torch.zeros((), device=self.args.device)
+        restore_attributes = mark_attributes(
+            self._trainer
+        )  # `compute_loss` may count tokens or collect metrics, as TRL's does
+        for index in range(self.args.per_device_train_batch_size):
             with self.compute_loss_context_manager():
-                loss: Any = self._trainer.compute_loss(model, self._prepare_inputs(samples[number % len(samples)]))
-            loss = loss * (number < len(samples))
+                loss: Any = self._trainer.compute_loss(model, self._prepare_inputs(samples[index % len(samples)]))
+            loss = loss * (index < len(samples))
             backward_squared(self.job, loss)
-            total += loss.detach()
-        undo()
-        return total / len(samples) / self.current_gradient_accumulation_steps
+            loss_sum += loss.detach()
+        restore_attributes()
+        return loss_sum / len(samples) / self.current_gradient_accumulation_steps
 
     def _clip_grad_norm(self, model: Any) -> None:
         """Do nothing, as squared gradients are never clipped."""
@@ -226,7 +228,7 @@ class _Measurement(_KeepingImportances):
     def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> None:
         """Do nothing, as the norm of squared gradients is of no use."""
 
-    def log(self, logs: dict[str, Any], *args: Any, **more: Any) -> None:
+    def log(self, logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Log nothing, as a measurement's summary would look like that of the script's training."""
 
     def _before_optimizer(self) -> None:

@@ -45,17 +45,17 @@ class Fisher:
 
     def __init__(self, model: nn.Module, names: Iterable[str] | None = None) -> None:
         parameters = dict(model.named_parameters())
-        chosen = [name for name in parameters if parameters[name].requires_grad] if names is None else [*names]
-        if not chosen:
+        measured_names = [name for name in parameters if parameters[name].requires_grad] if names is None else [*names]
+        if not measured_names:
             raise ConfigError(type(self).__name__, type(model).__name__, "has no trained parameters; give `names`")
-        for name in chosen:
+        for name in measured_names:
             if name not in parameters or not parameters[name].is_floating_point():
                 why = "is no floating-point parameter of the model; take the names from named_parameters()"
                 raise ConfigError(type(self).__name__, name, why)
         self.model = model
         self.importances = dict[str, Tensor]()
         # Sharding replaces parameters and wrappers rename them, but their modules stay.
-        self._owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in chosen}
+        self._owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in measured_names}
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Return the measured parameters by name, as an optimizer has them.
@@ -122,9 +122,9 @@ class Fisher:
             # Entered anew in each step, so that snapshots and checkpoints see frozen weights as frozen.
             with self.measuring():
                 for batch in step:
-                    of_sample = loss(batch)
-                    backward_squared(job, of_sample)
-                    step.log(loss=of_sample)
+                    sample_loss = loss(batch)
+                    backward_squared(job, sample_loss)
+                    step.log(loss=sample_loss)
                 self.absorb(job, len(step.batches) / num_samples)
 
     def _keep_in(self, job: Job) -> None:
@@ -141,8 +141,8 @@ class Fisher:
             why = "is measured, but not kept: call job.keep with it before"
             raise ConfigError("job.keep", type(self.model).__name__, why)
         job.keep(self)
-        summed = {*kept.parameters()}
-        if others := [parameter for parameter in parameters.values() if parameter not in summed]:
+        optimized_parameters = {*kept.parameters()}
+        if others := [parameter for parameter in parameters.values() if parameter not in optimized_parameters]:
             job.keep(resting_optimizer(others))
 
     # -- the parts of a measurement, for the loops of frameworks -----------------------------------------------
@@ -231,24 +231,24 @@ def backward_squared(job: Job, loss: Tensor) -> None:
     squared = set[int]()
     with ExitStack() as hooks:
         # Only the forward pass has told FSDP2's gathered parameters whether they are frozen.
-        for number, parameter in enumerate(loop_of(job).engine.parameters_of_backward()):
+        for index, parameter in enumerate(loop_of(job).engine.parameters_of_backward()):
             if parameter.requires_grad:
-                hooks.enter_context(parameter.register_hook(partial(_square, squared, number)))
+                hooks.enter_context(parameter.register_hook(partial(_square, squared, index)))
         loss.backward()
 
 
-def _square(squared: set[int], number: int, gradient: Tensor) -> Tensor:
-    """Return the square of parameter `number`'s gradient, and note that parameter in `squared`.
+def _square(squared: set[int], index: int, gradient: Tensor) -> Tensor:
+    """Return the square of parameter `index`'s gradient, and note that parameter in `squared`.
 
     Raises ConfigError for a float16 gradient, and for the parameter's second gradient in one backward pass.
     """
     shape = f"a parameter of shape {tuple(gradient.shape)}"
-    if number in squared:
+    if index in squared:
         why = "gets its gradient in parts, whose squares don't add up: use checkpoints with use_reentrant=False"
         raise ConfigError("the measurement of importances", shape, why)
     if gradient.dtype is torch.float16:
         why = "has float16 gradients, whose squares vanish: use bfloat16, or float32 weights with autocast"
         raise ConfigError("the measurement of importances", shape, why)
-    squared.add(number)
-    whole = gradient.coalesce() if gradient.is_sparse else gradient
-    return whole * whole
+    squared.add(index)
+    coalesced = gradient.coalesce() if gradient.is_sparse else gradient
+    return coalesced * coalesced

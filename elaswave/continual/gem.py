@@ -54,15 +54,15 @@ class EpisodicMemory:
         for parameter in parameters:
             assert parameter.grad is not None, "call backward before"
             gradients.append(parameter.grad.view(-1))
-        earlier = self.gradients(parameters)
-        pairs = list(zip(earlier, gradients, strict=True))
-        products = torch.stack([of_tasks @ gradient for of_tasks, gradient in pairs]).sum(0)
-        if not (products < 0).any():
+        earlier_gradients = self.gradients(parameters)
+        pairs = list(zip(earlier_gradients, gradients, strict=True))
+        dot_products = torch.stack([task_gradients @ gradient for task_gradients, gradient in pairs]).sum(0)
+        if not (dot_products < 0).any():
             return
-        gram = torch.stack([of_tasks @ of_tasks.T for of_tasks in earlier]).sum(0)
-        multiples = nearest_multiples(gram, products, self._margin)
-        for of_tasks, gradient in pairs:
-            gradient.addmv_(of_tasks.T, multiples)
+        gram = torch.stack([task_gradients @ task_gradients.T for task_gradients in earlier_gradients]).sum(0)
+        coefficients = nearest_multiples(gram, dot_products, self._margin)
+        for task_gradients, gradient in pairs:
+            gradient.addmv_(task_gradients.T, coefficients)
 
     @torch.no_grad()
     def gradients(self, parameters: Sequence[Tensor]) -> list[Tensor]:
@@ -81,12 +81,12 @@ class EpisodicMemory:
             output = functional.linear(hidden[-1], weight.T, bias)
         # A backward pass by hand, which keeps the tasks apart; it starts with the cross entropy's gradient.
         grad_output = (output.softmax(-1) - functional.one_hot(classes, output.shape[-1])) / samples
-        backwards = []
+        reversed_gradients = []
         for weight, layer_input in zip(reversed(weights[1:]), reversed(hidden), strict=True):
-            backwards += [grad_output.sum(1), layer_input.mT @ grad_output]
+            reversed_gradients += [grad_output.sum(1), layer_input.mT @ grad_output]
             grad_output = (grad_output @ weight.T).mul_(layer_input.sign())
-        backwards += [grad_output.sum(1), self._by_feature.times(grad_output.flatten(0, 1))]
-        return [gradient.view(tasks, -1) for gradient in reversed(backwards)]
+        reversed_gradients += [grad_output.sum(1), self._by_feature.times(grad_output.flatten(0, 1))]
+        return [gradient.view(tasks, -1) for gradient in reversed(reversed_gradients)]
 
 
 def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:

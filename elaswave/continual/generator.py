@@ -282,8 +282,8 @@ class Restyling:
         if not latents or not weights:
             why = "needs fisher_latents, and a source whose adapted weights aren't frozen; 0 does without springs"
             raise ConfigError("Objective.elastic", self._objective.elastic, why)
-        fits = ((self._embed(source(latent)) @ wording.before).sum() for latent in latents)
-        self._ewc.consolidate(mean_squares(weights, fits), weights)
+        similarities = ((self._embed(source(latent)) @ wording.before).sum() for latent in latents)
+        self._ewc.consolidate(mean_squares(weights, similarities), weights)
 
     def _embed(self, images: Tensor) -> Tensor:
         return embed_images(self._encoder, self._to_pixels(images))

@@ -134,8 +134,8 @@ class ElasticAdapters(Penalty):
         for path, adapter in self._adapters.items() if self.anchors else ():
             with torch.autocast(adapter.factors()[0].device.type, enabled=False):
                 down, up, change, importance = self._penalty_terms(path)
-                force = change.mul_(importance)
-                gradients = (up.T @ force, force @ down.T)
+                merged_gradient = change.mul_(importance)
+                gradients = (up.T @ merged_gradient, merged_gradient @ down.T)
             factor = 2 * self.strength * adapter.layer.scaling[adapter.name]
             for parameter, gradient in zip(adapter.factors(), gradients, strict=True):
                 _add_gradient(parameter, gradient.mul_(factor).view(parameter.shape))
@@ -150,11 +150,11 @@ class ElasticAdapters(Penalty):
         return self.strength * total
 
 
-def _add_gradient(parameter: nn.Parameter, whole: Tensor) -> None:
-    """Add the unsharded gradient `whole` to a trained parameter's `.grad`, or its share to the local shard."""
+def _add_gradient(parameter: nn.Parameter, unsharded_gradient: Tensor) -> None:
+    """Add the unsharded gradient `unsharded_gradient` to a trained parameter's `.grad`, or its share to the local shard."""
     if not parameter.requires_grad:
         return
-    added = placed_like(whole.to(parameter.dtype), parameter)
+    added = placed_like(unsharded_gradient.to(parameter.dtype), parameter)
     if parameter.grad is None:
         parameter.grad = added
     else:
@@ -174,7 +174,7 @@ def _find_adapters(model: nn.Module) -> dict[str, _Adapter]:
         active = [name for name in layer.active_adapters if name in layer.r]
         if not active:
             continue
-        if why := _why_not_held(layer, active):
+        if why := _why_unsupported(layer, active):
             raise ConfigError("ElasticAdapters", path, why)
         weight_name = weight_names[id(layer.get_base_layer().weight)]
         adapters[path] = _Adapter(layer=layer, name=active[0], weight_name=weight_name)
@@ -184,7 +184,7 @@ def _find_adapters(model: nn.Module) -> dict[str, _Adapter]:
     return adapters
 
 
-def _why_not_held(layer: Any, active: list[str]) -> str | None:
+def _why_unsupported(layer: Any, active: list[str]) -> str | None:
     """Return why the penalty can't hold this layer's active adapter, or None if it can."""
     base = layer.get_base_layer()
     weight: Any = getattr(base, "weight", None)

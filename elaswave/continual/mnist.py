@@ -32,18 +32,18 @@ PixelMap = Callable[[int, int], Tensor]
 """(seed, number of the task from 0) -> (PIXELS,) for each pixel of the task's images, where it is in the original."""
 
 
-def permutation(seed: int, number: int) -> Tensor:
-    """Return the random order of pixels of task `number`. The 6 sets it apart from other uses of the seed."""
-    return torch.from_numpy(np.random.default_rng([6, seed, number]).permutation(PIXELS))
+def permutation(seed: int, task_index: int) -> Tensor:
+    """Return the random order of pixels of task `task_index`. The 6 sets it apart from other uses of the seed."""
+    return torch.from_numpy(np.random.default_rng([6, seed, task_index]).permutation(PIXELS))
 
 
-def rotation(seed: int, number: int) -> Tensor:
-    """Return the pixel map that rotates the images of task `number`.
+def rotation(seed: int, task_index: int) -> Tensor:
+    """Return the pixel map that rotates the images of task `task_index`.
 
     Each task draws its angle from a range of its own, which follows that of the task before.
     """
-    share = np.random.default_rng([7, seed, number]).random()
-    return rotated_by((number + share) * DEGREES_PER_TASK)
+    share = np.random.default_rng([7, seed, task_index]).random()
+    return rotated_by((task_index + share) * DEGREES_PER_TASK)
 
 
 def rotated_by(degrees: float) -> Tensor:
@@ -60,21 +60,21 @@ def rotated_by(degrees: float) -> Tensor:
 
 
 def stream(pixel_map: PixelMap, seed: int, tasks: int = TASKS) -> list[Task]:
-    return [_task(pixel_map, seed, number) for number in range(tasks)]
+    return [_task(pixel_map, seed, task_index) for task_index in range(tasks)]
 
 
-def _task(pixel_map: PixelMap, seed: int, number: int) -> Task:
-    """Return task `number`: its training images and the seed's test images, rearranged and scaled to 0..1."""
-    train_x, train_y = training_images(pixel_map, seed, number)
-    test_x, test_y = _mapped(split(seed)[1], pixel_map(seed, number))
+def _task(pixel_map: PixelMap, seed: int, task_index: int) -> Task:
+    """Return task `task_index`: its training images and the seed's test images, rearranged and scaled to 0..1."""
+    train_x, train_y = training_images(pixel_map, seed, task_index)
+    test_x, test_y = _transformed_images(split(seed)[1], pixel_map(seed, task_index))
     return Task(train_x=train_x / WHITE, train_y=train_y, test_x=test_x / WHITE, test_y=test_y)
 
 
-def training_images(pixel_map: PixelMap, seed: int, number: int) -> tuple[Tensor, Tensor]:
+def training_images(pixel_map: PixelMap, seed: int, task_index: int) -> tuple[Tensor, Tensor]:
     """Return one task's training images, as (TRAIN_IMAGES, PIXELS) uint8 grey values, and their digits."""
     # Drawn from the training part of the split; the 8 sets this draw apart from other uses of the seed.
-    drawn = np.random.default_rng([8, seed, number]).choice(split(seed)[0], TRAIN_IMAGES, replace=False)
-    return _mapped(drawn, pixel_map(seed, number))
+    drawn = np.random.default_rng([8, seed, task_index]).choice(split(seed)[0], TRAIN_IMAGES, replace=False)
+    return _transformed_images(drawn, pixel_map(seed, task_index))
 
 
 def split(seed: int) -> tuple[np.ndarray, np.ndarray]:
@@ -82,13 +82,15 @@ def split(seed: int) -> tuple[np.ndarray, np.ndarray]:
     digits = _rows()[:, PIXELS].numpy()
     generator = np.random.default_rng([9, seed])
     by_digit = [np.flatnonzero(digits == digit) for digit in range(CLASSES)]
-    tested = np.concatenate([generator.choice(numbers, TEST_IMAGES // CLASSES, replace=False) for numbers in by_digit])
-    return np.setdiff1d(np.arange(len(digits)), tested), tested
+    test_indices = np.concatenate(
+        [generator.choice(indices, TEST_IMAGES // CLASSES, replace=False) for indices in by_digit]
+    )
+    return np.setdiff1d(np.arange(len(digits)), test_indices), test_indices
 
 
-def _mapped(numbers: np.ndarray, sources: Tensor) -> tuple[Tensor, Tensor]:
+def _transformed_images(indices: np.ndarray, sources: Tensor) -> tuple[Tensor, Tensor]:
     """Return the images with these indices, rearranged by the pixel map `sources`, and their digits."""
-    rows = _rows()[torch.from_numpy(numbers)]
+    rows = _rows()[torch.from_numpy(indices)]
     padded = functional.pad(rows[:, :PIXELS], (0, 1))  # with the pixel `_OUTSIDE`
     return padded[:, sources], rows[:, PIXELS].long()
 

@@ -38,13 +38,13 @@ def domain_text(domain: str) -> str:
     parts = list[str]()
     for path in (path for pattern in DOMAINS[domain] for path in sorted(library.glob(pattern))):
         text = path.read_text(encoding="utf-8", errors="replace")
-        parts.append(plain(text if domain == "tables" else _part(ast.parse(text), domain)))
+        parts.append(plain(text if domain == "tables" else _docstrings_or_code(ast.parse(text), domain)))
         if sum(map(len, parts)) >= _CHARACTERS:
             break
     return re.sub(" +", " ", " ".join(parts))[:_CHARACTERS]
 
 
-def _part(tree: ast.Module, domain: str) -> str:
+def _docstrings_or_code(tree: ast.Module, domain: str) -> str:
     """Return a program's docstrings for "prose"; otherwise its code, without comments and with all strings empty."""
     nodes = list(ast.walk(tree))
     if domain == "prose":
@@ -69,8 +69,8 @@ def windows(domain: str, count: int, generator: np.random.Generator) -> tuple[Te
     """
     symbols = torch.tensor([SYMBOLS.index(letter) for letter in domain_text(domain)])
     starts = torch.from_numpy(generator.choice(len(symbols) - CONTEXT, count, replace=False))
-    places = symbols[starts[:, None] + torch.arange(CONTEXT + 1)]  # (count, CONTEXT + 1)
-    return functional.one_hot(places[:, :-1], len(SYMBOLS)).flatten(1).float(), places[:, -1]
+    window_symbols = symbols[starts[:, None] + torch.arange(CONTEXT + 1)]  # (count, CONTEXT + 1)
+    return functional.one_hot(window_symbols[:, :-1], len(SYMBOLS)).flatten(1).float(), window_symbols[:, -1]
 
 
 TEST_SAMPLES = 597
@@ -118,8 +118,11 @@ def split_digits(seed: int, *, by_domain: bool = False) -> list[Task]:
         for name in ("train", "test"):
             x = getattr(base, f"{name}_x")
             y = getattr(base, f"{name}_y")
-            kept = (y == first) | (y == second)
-            parts |= {f"{name}_x": x[kept], f"{name}_y": (y[kept] == second).long() if by_domain else y[kept]}
+            is_of_task = (y == first) | (y == second)
+            parts |= {
+                f"{name}_x": x[is_of_task],
+                f"{name}_y": (y[is_of_task] == second).long() if by_domain else y[is_of_task],
+            }
         tasks.append(Task(**parts))
     return tasks
 

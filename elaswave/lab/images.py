@@ -91,8 +91,8 @@ class _Classifier:
 
         Their costs are multiplications per image.
         """
-        first, inner, last = self.names
-        names = [first, *(f"{inner}.{number}" for number in range(self._config.layers)), last]
+        first, middle, last = self.names
+        names = [first, *(f"{middle}.{number}" for number in range(self._config.layers)), last]
         named = enumerate(zip(names, self._costs, strict=True))
         return [LayerSpec(partial(self._layer, position), name=name, cost=cost) for position, (name, cost) in named]
 
@@ -129,11 +129,11 @@ class BinaryLinear(StreamUser):
     inverse temperature rises; 0: it is always 1.
     """
 
-    def __init__(self, inner: int, outer: int, *, layer: int, anneal_steps: int = 0) -> None:
+    def __init__(self, fan_in: int, fan_out: int, *, layer: int, anneal_steps: int = 0) -> None:
         super().__init__()
         self.layer = layer
         self.anneal_steps = anneal_steps
-        self.field = nn.Parameter(torch.randn(inner, outer))
+        self.field = nn.Parameter(torch.randn(fan_in, fan_out))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, in) -> (batch, out)
         """Sample the outputs of the random binary weights; in evaluation, use the signs of their fields as weights."""
@@ -183,13 +183,13 @@ class Perceptron(_Classifier):
         linear = self._linear(config.width if position else config.sequence_length, config.width, position)
         return Hidden(linear) if position else Grey(config, linear)
 
-    def _linear(self, inner: int, outer: int, layer: int) -> nn.Module:
-        return nn.Linear(inner, outer)
+    def _linear(self, fan_in: int, fan_out: int, layer: int) -> nn.Module:
+        return nn.Linear(fan_in, fan_out)
 
 
 class BinaryPerceptron(Perceptron):
-    def _linear(self, inner: int, outer: int, layer: int) -> nn.Module:
-        return BinaryLinear(inner, outer, layer=layer, anneal_steps=self._config.anneal_steps)
+    def _linear(self, fan_in: int, fan_out: int, layer: int) -> nn.Module:
+        return BinaryLinear(fan_in, fan_out, layer=layer, anneal_steps=self._config.anneal_steps)
 
 
 # Images of handwritten digits, 8 by 8 pixels, from scikit-learn; real data without a download.

@@ -34,7 +34,7 @@ Pipeline = tuple[tuple[int, ...], tuple[int, ...]]
 Groups = Sequence[Sequence[int]]  # of members
 
 
-def assemble(
+def assemble_plan(
     before: View | None, view: View, profile: Profile, stages: Groups, teams: Groups, tasks: Sequence[Task], reason: str
 ) -> Plan:
     """Build a rival's plan from its tasks, in which every member holds the layers that it computes.
@@ -47,11 +47,11 @@ def assemble(
         teams: the groups of members that compute whole micro-batches among themselves.
         tasks: for each micro-batch, which member computes which layers.
     """
-    held: list[set[int]] = [set() for _ in view.members]
+    layers_by_member: list[set[int]] = [set() for _ in view.members]
     for member, start, stop in {(leg.member, leg.start, leg.stop) for task in tasks for leg in task.legs}:
-        held[member].update(range(start, stop))
-    layers = tuple(tuple(sorted(own_layers)) for own_layers in held)
-    idle = sum(not own_layers for own_layers in layers)
+        layers_by_member[member].update(range(start, stop))
+    layers = tuple(tuple(sorted(member_layers)) for member_layers in layers_by_member)
+    idle = sum(not member_layers for member_layers in layers)
     return Plan(
         epoch=view.epoch,
         worker_ids=view.worker_ids(),
@@ -66,17 +66,22 @@ def assemble(
     )
 
 
-def through(pipelines: Sequence[Pipeline], of_micro_batch: Sequence[int], num_layers: int) -> tuple[Task, ...]:
+def tasks_through(
+    pipelines: Sequence[Pipeline], pipeline_by_micro_batch: Sequence[int], num_layers: int
+) -> tuple[Task, ...]:
     """Return the tasks of a step in which micro-batch i goes through pipeline number `of_micro_batch[i]`."""
     legs = [
         tuple(Leg(member=m, start=a, stop=b) for m, (a, b) in zip(members, pairwise(bounds), strict=True))
         for members, bounds in pipelines
     ]
-    whole = ((0, num_layers),)
-    return tuple(Task(micro_batch=i, legs=legs[pipeline], missing=whole) for i, pipeline in enumerate(of_micro_batch))
+    all_layers = ((0, num_layers),)
+    return tuple(
+        Task(micro_batch=i, legs=legs[pipeline], missing=all_layers)
+        for i, pipeline in enumerate(pipeline_by_micro_batch)
+    )
 
 
-def in_turns(
+def round_robin_plan(
     config: Config, previous: View | None, view: View, profile: Profile, replicas: Groups, reason: str
 ) -> Plan:
     """Return a plan in which complete replicas, all with the same layers per stage, take micro-batches round-robin.
@@ -84,12 +89,14 @@ def in_turns(
     `replicas` has each replica's members in order of stages. All other members are idle.
     """
     bounds = cut(profile.costs, [1.0] * config.parallelism.stages)
-    turns = [i % len(replicas) for i in range(config.micro_batches)]
-    tasks = through([(tuple(members), bounds) for members in replicas], turns, profile.num_layers)
-    return assemble(previous, view, profile, list(zip(*replicas, strict=True)), replicas, tasks, reason)
+    replica_by_micro_batch = [i % len(replicas) for i in range(config.micro_batches)]
+    tasks = tasks_through(
+        [(tuple(members), bounds) for members in replicas], replica_by_micro_batch, profile.num_layers
+    )
+    return assemble_plan(previous, view, profile, list(zip(*replicas, strict=True)), replicas, tasks, reason)
 
 
-def _depth(config: Config, system: str) -> int:
+def _num_stages(config: Config, system: str) -> int:
     """Return the number of stages. Raises ConfigError for virtual stages, as the `system` plans whole stages only."""
     if (virtual_stages := config.parallelism.virtual_stages) > 1:
         raise ConfigError("parallelism.virtual_stages", virtual_stages, f"{system} plans whole stages: use 1")
@@ -112,34 +119,34 @@ def _by_replica(view: View, depth: int) -> list[tuple[int, ...]]:
 
 def recycle_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     """Return ReCycle's plan, in which a failed worker's micro-batches go to its stage in other replicas."""
-    depth = _depth(config, "ReCycle")
+    depth = _num_stages(config, "ReCycle")
     if len(view.members) < depth:
         raise ConfigError("parallelism.stages", depth, f"only {len(view.members)} workers are left: use fewer stages")
     replicas = max(view.ranks()) // depth + 1
-    grid = _normalised(view.ranks(), depth, replicas)
-    tasks = _routed(grid, cut(profile.costs, [1.0] * depth), config.micro_batches)
+    grid = _balanced_stages(view.ranks(), depth, replicas)
+    tasks = _rerouted_tasks(grid, cut(profile.costs, [1.0] * depth), config.micro_batches)
     counts = "+".join(str(len(row)) for row in grid)
     stages = [list(row.values()) for row in grid]
     everyone = [range(len(view.members))]
-    return assemble(previous, view, profile, stages, everyone, tasks, f"stages of {counts} workers, peers share")
+    return assemble_plan(previous, view, profile, stages, everyone, tasks, f"stages of {counts} workers, peers share")
 
 
-def _normalised(ranks: Sequence[int], depth: int, replicas: int) -> list[dict[int, int]]:
+def _balanced_stages(ranks: Sequence[int], depth: int, replicas: int) -> list[dict[int, int]]:
     """Return each stage's members by replica, after moving workers until stage sizes differ by at most one."""
     grid: list[dict[int, int]] = [{} for _ in range(depth)]
     for index, rank in enumerate(ranks):
         grid[rank % depth][rank // depth] = index
     while True:
-        most = max(range(depth), key=lambda stage: len(grid[stage]))
-        least = min(range(depth), key=lambda stage: len(grid[stage]))
-        if len(grid[most]) - len(grid[least]) < 2:
+        largest = max(range(depth), key=lambda stage: len(grid[stage]))
+        smallest = min(range(depth), key=lambda stage: len(grid[stage]))
+        if len(grid[largest]) - len(grid[smallest]) < 2:
             return grid
-        free = next(replica for replica in range(replicas) if replica not in grid[least])
-        giver = free if free in grid[most] else max(grid[most])
-        grid[least][free] = grid[most].pop(giver)
+        vacant_replica = next(replica for replica in range(replicas) if replica not in grid[smallest])
+        donor_replica = vacant_replica if vacant_replica in grid[largest] else max(grid[largest])
+        grid[smallest][vacant_replica] = grid[largest].pop(donor_replica)
 
 
-def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_batches: int) -> tuple[Task, ...]:
+def _rerouted_tasks(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_batches: int) -> tuple[Task, ...]:
     """Return the tasks of a step in which micro-batch i goes through replica i modulo the number of replicas.
 
     Where that replica lacks a stage's worker, the least loaded worker of that stage stands in. `grid` has each stage's
@@ -147,7 +154,7 @@ def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_bat
     """
     replicas = 1 + max(replica for row in grid for replica in row)
     loads = [{member: len(range(r, num_micro_batches, replicas)) for r, member in row.items()} for row in grid]
-    whole = ((0, bounds[-1]),)
+    all_layers = ((0, bounds[-1]),)
     tasks = []
     for i in range(num_micro_batches):
         legs = []
@@ -157,7 +164,7 @@ def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_bat
                 member = min(load, key=lambda other: (load[other], other))
                 load[member] += 1
             legs.append(Leg(member=member, start=bounds[stage], stop=bounds[stage + 1]))
-        tasks.append(Task(micro_batch=i, legs=tuple(legs), missing=whole))
+        tasks.append(Task(micro_batch=i, legs=tuple(legs), missing=all_layers))
     return tuple(tasks)
 
 
@@ -169,14 +176,17 @@ ROOM = 1.25  # memory of a worker, in units of what the largest stage of the hea
 
 def oobleck_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     """Return Oobleck's plan: pipelines from templates that cover all workers, chosen to end the step soonest."""
-    depth = _depth(config, "Oobleck")
+    depth = _num_stages(config, "Oobleck")
     templates = _templates(profile, depth, len(view.members))
-    left = [len(members) for members in _by_replica(view, depth)]
-    choices = _instantiations(left, len(view.members), templates)
+    survivors = [len(members) for members in _by_replica(view, depth)]
+    choices = _instantiations(survivors, len(view.members), templates)
     if not choices:
         raise ConfigError("parallelism.stages", depth, f"the model does not fit {len(view.members)} workers")
-    shares = [_shares(profile.costs, [templates[size] for size in sizes], config.micro_batches) for sizes in choices]
-    best = min(range(len(choices)), key=lambda i: shares[i][0])  # the choice whose step ends first
+    assignments = [
+        _assign_micro_batches(profile.costs, [templates[size] for size in sizes], config.micro_batches)
+        for sizes in choices
+    ]
+    best = min(range(len(choices)), key=lambda i: assignments[i][0])  # the choice whose step ends first
     member_ranges = pairwise(accumulate(choices[best], initial=0))
     pipelines = [(tuple(range(first, stop)), templates[stop - first]) for first, stop in member_ranges]
     # Shorter pipelines are aligned at their last stage.
@@ -185,10 +195,10 @@ def oobleck_plan(config: Config, previous: View | None, view: View, profile: Pro
         [members[stage - deepest] for members, _ in pipelines if stage >= deepest - len(members)]
         for stage in range(deepest)
     ]
-    tasks = through(pipelines, shares[best][1], profile.num_layers)
+    tasks = tasks_through(pipelines, assignments[best][1], profile.num_layers)
     teams = [members for members, _ in pipelines]
     reason = f"pipelines of {'+'.join(map(str, choices[best]))} workers"
-    return assemble(previous, view, profile, stages, teams, tasks, reason)
+    return assemble_plan(previous, view, profile, stages, teams, tasks, reason)
 
 
 def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[int, ...]]:
@@ -203,15 +213,19 @@ def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[in
     return templates
 
 
-def _instantiations(left: list[int], workers: int, templates: Container[int]) -> list[list[int]]:
+def _instantiations(survivors: list[int], workers: int, templates: Container[int]) -> list[list[int]]:
     """Return Oobleck's choices of pipeline sizes after failures, each a list with the workers of every pipeline.
 
-    `left` has the survivors of each pipeline, and `templates` the sizes that the model fits into. Pipelines keep their
+    `survivors` has the survivors of each pipeline, and `templates` the sizes that the model fits into. Pipelines keep their
     survivors, or share all `workers` evenly; if neither fits, they are merged into fewer pipelines.
     """
-    for pipelines in range(len(left), 0, -1):
-        sizes = [left, _even_sizes(workers, pipelines)] if pipelines == len(left) else [_even_sizes(workers, pipelines)]
-        fitting = [each for each in sizes if all(size in templates for size in each)]
+    for pipelines in range(len(survivors), 0, -1):
+        sizes = (
+            [survivors, _even_sizes(workers, pipelines)]
+            if pipelines == len(survivors)
+            else [_even_sizes(workers, pipelines)]
+        )
+        fitting = [choice for choice in sizes if all(size in templates for size in choice)]
         if fitting:
             return fitting
     return []
@@ -221,7 +235,7 @@ def _even_sizes(workers: int, pipelines: int) -> list[int]:
     return [workers // pipelines + (i < workers % pipelines) for i in range(pipelines)]
 
 
-def _shares(
+def _assign_micro_batches(
     costs: Sequence[float], templates: Sequence[tuple[int, ...]], num_micro_batches: int
 ) -> tuple[float, list[int]]:
     """Assign micro-batches to pipelines; return the time at which all are done, and each micro-batch's pipeline.
@@ -250,12 +264,12 @@ OOBLECK = Policy(make_plan=oobleck_plan)
 
 def restart_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     """Return the plan after a restart, in which the survivors form as many complete replicas as they can."""
-    depth = _depth(config, "a restart")
+    depth = _num_stages(config, "a restart")
     replicas = len(view.members) // depth
     if not replicas:
         raise ConfigError("parallelism.stages", depth, f"only {len(view.members)} workers are left: use fewer stages")
     members = [tuple(range(first, first + depth)) for first in range(0, replicas * depth, depth)]
-    return in_turns(config, previous, view, profile, members, f"restarted with {replicas} replicas")
+    return round_robin_plan(config, previous, view, profile, members, f"restarted with {replicas} replicas")
 
 
 RESTART = Policy(make_plan=restart_plan)
@@ -269,12 +283,14 @@ RESTART = Policy(make_plan=restart_plan)
 
 def torchft_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     """Return torchft's plan, in which only replicas without a failed worker compute."""
-    depth = _depth(config, "torchft")
+    depth = _num_stages(config, "torchft")
     replicas = _by_replica(view, depth)
-    whole = [members for members in replicas if len(members) == depth]
-    if not whole:
+    complete = [members for members in replicas if len(members) == depth]
+    if not complete:
         raise ConfigError("parallelism.stages", depth, "no replica has all its stages: the job needs new workers")
-    return in_turns(config, previous, view, profile, whole, f"{len(whole)} whole replicas of {len(replicas)}")
+    return round_robin_plan(
+        config, previous, view, profile, complete, f"{len(complete)} whole replicas of {len(replicas)}"
+    )
 
 
 TORCHFT = Policy(make_plan=torchft_plan)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.training import Starter
 
-from elaswave.lab.bench.fault_injection.campaign import GRIDS, case_of, differences, reference_of, run_case
+from elaswave.lab.bench.fault_injection.campaign import GRIDS, case_of, differing_steps, reference_of, run_case
 from elaswave.reports.history import Commit, History
 
 
@@ -19,8 +19,8 @@ def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int)
     assert not played.failure, f"seed {seed}: {case}\n{played.failure}"
     assert played.mismatches == 0
     assert played.loss_deviation == 0.0
-    assert played.tally["faults"]
-    assert bool(played.tally["swaps"]) == bool(case.schedule.standbys)
+    assert played.counts["faults"]
+    assert bool(played.counts["swaps"]) == bool(case.schedule.standbys)
 
 
 def test_a_few_wounds(starter: Starter, folder: Path) -> None:
@@ -77,4 +77,4 @@ def commit(step: int, digest: str, loss: float = 1.0, rank: int = 0) -> Commit:
 def test_a_step_that_is_missing_or_told_differently_by_anyone_is_found() -> None:
     wanted = History(commits=tuple(commit(step, f"{step}") for step in range(1, 6)))
     told = [commit(1, "1"), commit(2, "2"), commit(2, "x", rank=1), commit(3, "3", loss=2.0), commit(5, "5")]
-    assert differences(History(commits=tuple(told)), wanted) == {2, 3, 4}
+    assert differing_steps(History(commits=tuple(told)), wanted) == {2, 3, 4}

@@ -17,7 +17,7 @@ from elaswave.core.choice import Choice
 from elaswave.engines.deepspeed.settings import Batch, overrides_for
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench.fault_injection.schedule_runner import Conductor
+from elaswave.lab.bench.fault_injection.schedule_runner import ScheduleRunner
 from elaswave.lab.bench.fault_injection.schedules import random_faults
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.reports.history import History, config_toml
@@ -117,16 +117,16 @@ def test_kills_hangs_leaves_and_joins(warm: Starter, folder: Path, expected: dic
         # workers that are held for the sake of the schedule must not be taken for hung
         overrides=("--run.name", f"stage-{1 + seed % 2}", "--elasticity.hang_factor", "0"),
     )
-    conductor = Conductor(job, schedule)
+    runner = ScheduleRunner(job, schedule)
     try:
-        conductor.run(200)
+        runner.run(200)
     finally:
         job.stop()
     assert losses(read_history(folder)) == pytest.approx(expected, rel=1e-5)
     if seed == SEED:
-        assert conductor.tally["faults"]
-        assert conductor.tally["leaves"]
-        assert conductor.tally["joins"]
+        assert runner.counts["faults"]
+        assert runner.counts["leaves"]
+        assert runner.counts["joins"]
         told = [event for event in Follower(folder).drain() if event["kind"] == Kind.RUN]
         assert len(told) == 1, "whoever takes the place of rank 0 begins no new run"
 

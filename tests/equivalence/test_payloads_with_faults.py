@@ -51,7 +51,7 @@ def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alo
     played = run_case(starter, folder, case, alone(name), timeout_s=200)
     assert not played.failure, f"{name}, seed {seed}\n{played.failure}"
     assert played.mismatches == 0
-    assert played.tally["faults"]
+    assert played.counts["faults"]
 
 
 @pytest.mark.slow

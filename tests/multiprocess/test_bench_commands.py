@@ -74,9 +74,12 @@ def test_throughput_takes_a_job_through_all_phases(bench):
     assert [*targets] == [f"share of the bound, 4x1, {phase}" for phase in phases[1:]]
 
 
-def test_growth_sets_each_size_beside_the_usual_one(bench):
+def test_growth_compares_each_size_with_the_usual_one(bench):
     small = "growth.STEPS = growth.MANY_STEPS = growth.BASE['training']['steps'] = 12", "growth.TEXT_BYTES = 1 << 16"
-    few = "growth.TIMES = 2", "growth.GROWN = dict.fromkeys(['a step', 'a recovery'], {'model': {'layers': 4}})"
+    few = (
+        "growth.TIMES = 2",
+        "growth.SCALED_SETTINGS = dict.fromkeys(['a step', 'a recovery'], {'model': {'layers': 4}})",
+    )
     words = "growth --repetitions 1 --parts size workers --workers 8"
     rows, targets = bench(words, *small, *few, "worker_costs.KINDS = ['loop']")
     assert rows.pop("real workers: loop on 8")["messages"] > 0

@@ -89,7 +89,7 @@ def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trai
 
 
 @pytest.mark.slow
-def test_the_snapshot_of_a_large_model_travels_behind_its_batches(capsys: pytest.CaptureFixture[str]):
+def test_the_snapshot_of_a_large_model_is_overlapped_with_its_batches(capsys: pytest.CaptureFixture[str]):
     job = "--model 7B --batches 3 --batch-size 1 --sequence-length 4096 --recompute none --numerics exact"
     result = bench(capsys, job)
     equal_attention, pcie_4, slow_host = result["targets"]
@@ -99,7 +99,7 @@ def test_the_snapshot_of_a_large_model_travels_behind_its_batches(capsys: pytest
 
 
 @pytest.mark.slow
-def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(capsys: pytest.CaptureFixture[str]):
+def test_an_unsharded_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(capsys: pytest.CaptureFixture[str]):
     result = bench(capsys, "--model 1B --whole --batches 2")
     ddp, exact, fast = (figures(result, f"1B on 8: {name}")["exchanged_gb"] for name in ("DDP", "exact", "fast"))
     assert (exact, fast) == pytest.approx((1.5 * ddp, ddp), rel=0.01)

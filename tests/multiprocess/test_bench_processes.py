@@ -53,7 +53,7 @@ def test_close_ends_everything_and_removes_the_folder() -> None:
         os.close(pidfd)
 
 
-def test_a_process_that_ends_by_itself_is_told_with_its_last_words() -> None:
+def test_a_process_that_ends_by_itself_is_reported_with_its_last_output() -> None:
     with Processes() as processes:
         (processes.folder / "short.py").write_text("raise SystemExit('no torch here')")
         processes.start("agent", "short", [], {})

@@ -14,9 +14,9 @@ from elaswave.errors import BenchError
 from elaswave.lab.bench import overhead
 from elaswave.lab.bench.harness.forked import START_TIMEOUT_S, run_ranks
 from elaswave.lab.bench.harness.result import PROGRESS
-from elaswave.lab.bench.harness.round_robin import Contender, take_turns
-from elaswave.lab.bench.harness.watchdog import Usage, failing_at_standstill, has_moved
-from elaswave.lab.bench.overhead import BARE, DDP, EXACT, FAST, ONE_F_ONE_B, ZERO
+from elaswave.lab.bench.harness.round_robin import Contender, time_round_robin
+from elaswave.lab.bench.harness.watchdog import Usage, has_progressed, watchdog
+from elaswave.lab.bench.overhead import DDP, EXACT, FAST, NO_SNAPSHOTS, ONE_F_ONE_B, ZERO
 
 REPETITIONS = 3
 
@@ -49,7 +49,7 @@ def contender(kind) -> Contender:
 
 
 def test_blocks_of_different_contenders_do_not_overlap():
-    found = take_turns(
+    found = time_round_robin(
         {name: contender(Stamping) for name in ("a", "b", "c")}, workers=2, steps=2, repetitions=REPETITIONS
     )
     assert all(metrics["count"] == [1 + 3 * n for n in range(1, REPETITIONS + 1)] for metrics in found.values())
@@ -60,32 +60,32 @@ def test_blocks_of_different_contenders_do_not_overlap():
 
 def test_a_contender_that_fails_is_named():
     with pytest.raises(BenchError, match=r"b failed") as raised:
-        take_turns({"a": contender(Stamping), "b": contender(Failing)}, workers=2, steps=1, repetitions=1)
+        time_round_robin({"a": contender(Stamping), "b": contender(Failing)}, workers=2, steps=1, repetitions=1)
     assert "no such luck" in str(raised.value)
 
 
-def test_a_contender_that_stands_still_is_named():
+def test_a_contender_that_hangs_is_named():
     def bench(_):  # in a fork, as pytest has an alarm of its own
         with ExitStack() as stack:
 
             def write(line):
                 if line.endswith("starting b\n"):
-                    stack.enter_context(failing_at_standstill(PROGRESS, look_s=0.05))
+                    stack.enter_context(watchdog(PROGRESS, check_s=0.05))
 
             PROGRESS.begin(Mock(write=write))
             contenders = {"a": contender(Stamping), "b": contender(lambda _: signal.pause())}
-            take_turns(contenders, workers=2, steps=1, repetitions=1)
+            time_round_robin(contenders, workers=2, steps=1, repetitions=1)
 
     with pytest.raises(BenchError, match=r"nothing has moved for 0\.6 s; the bench was at: starting b"):
         run_ranks(1, bench, 200)
 
 
-def test_work_is_a_movement_and_heartbeats_are_none():
+def test_work_counts_as_progress_and_heartbeats_do_not():
     before = dict.fromkeys(range(60), Usage(0.0, 0))
-    assert not has_moved(before, dict.fromkeys(before, Usage(0.03, 9000)))
-    assert has_moved(before, dict.fromkeys(before, Usage(0.3, 0))), "many share few cores"
+    assert not has_progressed(before, dict.fromkeys(before, Usage(0.03, 9000)))
+    assert has_progressed(before, dict.fromkeys(before, Usage(0.3, 0))), "many share few cores"
     for change in {0: Usage(1.0, 0)}, {0: Usage(0.0, 1 << 22)}, {60: Usage(0.0, 0)}:
-        assert has_moved(before, before | change)
+        assert has_progressed(before, before | change)
 
 
 def test_a_node_waits_for_a_contender_that_starts_late(monkeypatch):
@@ -107,16 +107,16 @@ def measured(tmp_path, *words):
 
 
 def test_all_contenders_train_the_same(tmp_path):
-    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B]
+    names = [EXACT, FAST + NO_SNAPSHOTS, DDP, ZERO, ONE_F_ONE_B]
     result = measured(tmp_path, "--contenders", *names)  # refuses losses that differ
     assert list(result.contenders) == names
     assert all(metrics["step_ms"].n == 1 for metrics in result.contenders.values())
-    bare = result.contenders[FAST + BARE]["snapshots_mib"].median
+    bare = result.contenders[FAST + NO_SNAPSHOTS]["snapshots_mib"].median
     assert result.contenders[EXACT]["snapshots_mib"].median > bare > 0
 
 
 @pytest.mark.slow
-def test_parts_of_steps_are_told(tmp_path):
+def test_parts_of_steps_are_reported(tmp_path):
     result = measured(tmp_path, "--parts", "--contenders", EXACT, DDP)
     for metrics in result.contenders.values():
         unit = "cpu_ms" if "all_cpu_ms" in metrics else "m_instructions"

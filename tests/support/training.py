@@ -91,7 +91,7 @@ def warm_starter(*modules: str):
     return pytest.fixture(started, scope="module")
 
 
-class MiniJob(local_job.MiniJob):
+class MiniJob(local_job.LocalJob):
     """One job of one node that trains a tiny model for `steps`, unless told a config."""
 
     def __init__(

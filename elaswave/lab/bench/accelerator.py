@@ -25,8 +25,16 @@ from elaswave.lab.bench.harness.result import (
     spread,
     summary,
 )
-from elaswave.lab.bench.parts.accelerator_checks import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, TRAINERS, UNALIGNED
-from elaswave.lab.bench.parts.accelerator_stress import STRAINS
+from elaswave.lab.bench.parts.accelerator_checks import (
+    CONTENDERS,
+    OVERLAP,
+    PLAIN,
+    SMALL,
+    STEP_TIME_PREFIX,
+    TRAINERS,
+    UNALIGNED,
+)
+from elaswave.lab.bench.parts.accelerator_stress import STRESS_FAULTS
 from elaswave.lab.playback import setup
 from elaswave.launch.launch_settings import free_port
 from elaswave.reports.comparison import Verdict, compare
@@ -86,9 +94,9 @@ def duration_s(arguments: argparse.Namespace) -> float:
 def run(arguments: argparse.Namespace) -> Result:
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         checks = Checks(Path(folder), arguments.workers)
-        PROGRESS.so_far = lambda: checks.result
+        PROGRESS.partial_result = lambda: checks.result
         for part in arguments.parts:
-            checks.do(part)
+            checks.run_part(part)
     if arguments.out:
         Path(arguments.out).write_text(as_json(checks.result, machine()) + "\n")
     return checks.result
@@ -105,47 +113,49 @@ class Checks:
         """
         self._folder = folder
         self._deadline = Deadline(ALL_S)
-        output = self._part("devices")  # in a child, so that this process holds no memory on any GPU
-        kinds: list[str] = output["found"]
+        output = self._run_check("devices")  # in a child, so that this process holds no memory on any GPU
+        device_kinds: list[str] = output["found"]
         self._size = SMALL if output.get("small") else "large"
         self._references = dict[str, History]()  # by kind of job: its run on one worker without faults
-        if not kinds:
+        if not device_kinds:
             raise ConfigError("accelerator", "none", "torch finds none on this machine; see `elaswave doctor`")
-        self._device = kinds[0]
-        self._shares = len(kinds) < 2
-        self._workers = workers if self._shares else min(workers, len(kinds))
-        by_nccl = not self._shares and self._device.startswith("cuda")
-        self._backend = Collectives.NCCL if by_nccl else Collectives.GLOO
+        self._device = device_kinds[0]
+        self._shares_one_device = len(device_kinds) < 2
+        self._workers = workers if self._shares_one_device else min(workers, len(device_kinds))
+        uses_nccl = not self._shares_one_device and self._device.startswith("cuda")
+        self._backend = Collectives.NCCL if uses_nccl else Collectives.GLOO
         config = {"device": self._device, "workers": self._workers}
-        self.result = Result(bench="accelerator", config=config, notes=[f"device: {len(kinds)} x {self._device}"])
-        if not by_nccl:
+        self.result = Result(
+            bench="accelerator", config=config, notes=[f"device: {len(device_kinds)} x {self._device}"]
+        )
+        if not uses_nccl:
             self.result.notes.append("left out: NCCL, which needs two GPUs; gloo has taken its place")
 
-    def do(self, part: str) -> None:
+    def run_part(self, part: str) -> None:
         """Run one part unless the bench's time is over, and record a BenchError as a missed target."""
-        PROGRESS.tell(JOBS[part][0] if part in JOBS else part)
+        PROGRESS.report(JOBS[part][0] if part in JOBS else part)
         if self._deadline.passed():
             self.result.notes.append(f"left out: {part}, as the time is over")
             return
         try:
             self._check(part)
         except BenchError as error:
-            PROGRESS.tell(str(error))
-            self._tell(f"{part}: ends well", False, str(error).strip().rpartition("\n")[2])
+            PROGRESS.report(str(error))
+            self._record_check(f"{part}: ends well", False, str(error).strip().rpartition("\n")[2])
 
     def _check(self, part: str) -> None:
         if part in JOBS:
-            self._job(part)
-        elif part in STRAINS:
-            self._strained_job(part)
+            self._run_job_with_kills(part)
+        elif part in STRESS_FAULTS:
+            self._run_stress_job(part)
         elif part == "sharded":
             self._sharded_example()
         elif part == "fsdp":
-            self._beside_fsdp()
+            self._compare_with_fsdp()
         else:
-            self._alone(part)
+            self._run_single_process_part(part)
 
-    def _tell(self, name: str, is_true: bool, why: str = "") -> None:
+    def _record_check(self, name: str, is_true: bool, why: str = "") -> None:
         """Record a yes-or-no target, and a note with the reason if it isn't met."""
         self.result.targets.append(holds(name, is_true))
         if not is_true:
@@ -153,26 +163,26 @@ class Checks:
 
     # -- in one process ----------------------------------------------------------------------------------------
 
-    def _alone(self, part: str) -> None:
+    def _run_single_process_part(self, part: str) -> None:
         """Run a part that needs no job of several workers, and record its figures and targets."""
         contenders = self.result.contenders
         targets = self.result.targets
         if part == "step":
             for name in CONTENDERS:
-                figures = self._part("step", name)["found"].items()
+                figures = self._run_check("step", name)["found"].items()
                 contenders[name] = {metric: spread(value) for metric, value in figures if value is not None}
                 if name != PLAIN:
                     ratio = contenders[name]["step_ms"].median / contenders[PLAIN]["step_ms"].median
                     self.result.ratios[f"{name} / {PLAIN}, step"] = spread(ratio)
             return
-        output = self._part(part)
+        output = self._run_check(part)
         results = output["found"]
         if part == "attention":
             contenders |= summary({"attention, forward and backward": results})
         elif part == "copies":
             contenders |= summary({"copies": results})
             if not output["small"]:
-                targets.append(at_least("sums leave the device behind their reduction", results[HIDDEN], HALF))
+                targets.append(at_least("sums leave the device behind their reduction", results[OVERLAP], HALF))
         elif part == "frozen":
             contenders |= summary({"frozen weights": results})
             share = results["transient_mib"] / results["frozen_mib"]
@@ -180,75 +190,87 @@ class Checks:
         elif part == "learning":
             exact, compact = (sum(losses[-LAST:]) for losses in results.values())
             targets.append(at_most("loss with compact sums of gradients, beside exact ones", compact / exact, 1.01))
-        for name, is_so in results.items() if part == "bits" else ():
+        for name, has_passed in results.items() if part == "bits" else ():
             if name.endswith(UNALIGNED):  # only good to know: elaswave aligns weights
-                self.result.notes.append(f"{name}: {'yes' if is_so else 'no'}")
+                self.result.notes.append(f"{name}: {'yes' if has_passed else 'no'}")
             else:
-                self._tell(name, is_so)
+                self._record_check(name, has_passed)
 
-    def _part(self, *words: str) -> dict[str, Any]:
+    def _run_check(self, *args: str) -> dict[str, Any]:
         """Run `accelerator_parts` with these arguments in a new process, and return the JSON that it prints."""
-        return json.loads(self._run(["-m", MODULE, *words]).splitlines()[-1])
+        return json.loads(self._run_python(["-m", MODULE, *args]).splitlines()[-1])
 
-    def _run(self, words: Sequence[str], cwd: Path | None = None, **environment: str) -> str:
+    def _run_python(self, args: Sequence[str], cwd: Path | None = None, **environment: str) -> str:
         """Run `python WORDS...` with these extra environment variables, and return its standard output.
 
         Raises BenchError if the process fails, or exceeds its own timeout or the bench's.
         """
-        return run_python(" ".join(words), words, min(PART_S, self._deadline.left_s()), cwd, **environment)
+        return run_python(" ".join(args), args, min(PART_S, self._deadline.left_s()), cwd, **environment)
 
     # -- in jobs -----------------------------------------------------------------------------------------------
 
-    def _job(self, kind: str) -> None:
+    def _run_job_with_kills(self, kind: str) -> None:
         """Train a job in which workers are killed, and check its bits, its collective backend and its use of GPUs."""
         name, kills = JOBS[kind]
         if kind in TRAINERS and importlib.util.find_spec("transformers") is None:
             self.result.notes.append(f"left out: {name}, as transformers is not installed")
             return
-        alone = self._reference(kind)
+        reference = self._reference(kind)
         workers = self._workers
-        killed, output = self._train(kind, workers, kills, self._backend)
-        equal = compare(alone, killed)
-        errors = _errors(killed)
-        why = equal.reason if len(killed.faults) == len(kills) else f"{len(killed.faults)} of {len(kills)} were killed"
-        is_equal = equal.verdict is Verdict.EQUAL and len(killed.faults) == len(kills)
-        self._tell(f"{name}: has the bits of one worker", is_equal, "; ".join(filter(None, (why, errors))))
+        with_kills, output = self._train(kind, workers, kills, self._backend)
+        comparison = compare(reference, with_kills)
+        errors = _errors(with_kills)
+        why = (
+            comparison.reason
+            if len(with_kills.faults) == len(kills)
+            else f"{len(with_kills.faults)} of {len(kills)} were killed"
+        )
+        is_equal = comparison.verdict is Verdict.EQUAL and len(with_kills.faults) == len(kills)
+        self._record_check(f"{name}: has the bits of one worker", is_equal, "; ".join(filter(None, (why, errors))))
         if kind not in TRAINERS or self._backend is Collectives.NCCL:  # a Trainer always has the default backend, NCCL
-            carried = any(commit.collectives == self._backend and commit.step > kills[-1] for commit in killed.commits)
-            self._tell(f"{kind}: {self._backend} carries sums again after the last loss", carried, errors)
-        self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", output))
+            is_backend_used = any(
+                commit.collectives == self._backend and commit.step > kills[-1] for commit in with_kills.commits
+            )
+            self._record_check(
+                f"{kind}: {self._backend} carries sums again after the last loss", is_backend_used, errors
+            )
+        self._check_gpu_assignment(kind, workers, re.findall(r"gpu (\S+) (\d+)", output))
 
-    def _gpus(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
+    def _check_gpu_assignment(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
         """Check that each worker has a GPU of its own at the end, and that no other process has memory there.
 
         `used` has what each worker printed: its GPU's serial, or "-" if unknown, and the number of processes on that
         GPU.
         """
-        if self._shares or "-" in dict(used):
+        if self._shares_one_device or "-" in dict(used):
             return
-        self._tell(f"{kind}: each worker has its own GPU, also a replacement", len(dict(used)) == workers)
+        self._record_check(f"{kind}: each worker has its own GPU, also a replacement", len(dict(used)) == workers)
         if kind != "script" and all(int(count) for _, count in used):  # "script" uses a GPU before it has a rank
-            self._tell(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
+            self._record_check(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
 
-    def _strained_job(self, kind: str) -> None:
-        """Train a job in which a worker is killed inside backward or sleeps long, as `STRAINS` lists for this kind.
+    def _run_stress_job(self, kind: str) -> None:
+        """Train a job in which a worker is killed inside backward or sleeps long, as `STRESS_FAULTS` lists for this kind.
 
         Check that the job goes on, loses no other worker, and is bitwise equal to one worker's run.
         """
-        alone = self._reference(kind)
-        strained, _ = self._train(kind, self._workers, (), self._backend)
-        for strain in STRAINS[kind]:
-            has_happened = (self._folder / f"{kind}-{self._workers}" / strain).exists()
-            self._tell(f"{strain}: the job goes on", has_happened, f"{self._backend} never carried sums of all workers")
-        failures = len({recovery.epoch for recovery in strained.recovered if recovery.lost})
-        expected = 0 if kind == "sleep" else len(STRAINS[kind])
-        self._tell(f"{kind}: no other worker is lost", failures == expected, f"{failures} losses, not {expected}")
-        self._record_bitwise_equality(kind, alone, strained)
+        reference = self._reference(kind)
+        stressed, _ = self._train(kind, self._workers, (), self._backend)
+        for fault in STRESS_FAULTS[kind]:
+            has_happened = (self._folder / f"{kind}-{self._workers}" / fault).exists()
+            self._record_check(
+                f"{fault}: the job goes on", has_happened, f"{self._backend} never carried sums of all workers"
+            )
+        failures = len({recovery.epoch for recovery in stressed.recovered if recovery.lost})
+        expected = 0 if kind == "sleep" else len(STRESS_FAULTS[kind])
+        self._record_check(
+            f"{kind}: no other worker is lost", failures == expected, f"{failures} losses, not {expected}"
+        )
+        self._record_bitwise_equality(kind, reference, stressed)
         if kind == "sleep" and self._backend is Collectives.NCCL:  # gloo gives up after 30 s
-            carried_steps = {commit.step for commit in strained.commits if commit.collectives == self._backend}
-            other_steps = {commit.step for commit in strained.commits if commit.collectives != self._backend}
-            has_waited = max(other_steps, default=0) < min(carried_steps, default=0)
-            self._tell(f"{kind}: NCCL waits for it", has_waited, _errors(strained))
+            backend_steps = {commit.step for commit in stressed.commits if commit.collectives == self._backend}
+            other_steps = {commit.step for commit in stressed.commits if commit.collectives != self._backend}
+            has_waited = max(other_steps, default=0) < min(backend_steps, default=0)
+            self._record_check(f"{kind}: NCCL waits for it", has_waited, _errors(stressed))
 
     def _sharded_example(self) -> None:
         """Run examples/sharded.py with a worker killed halfway, and check it bitwise against one worker's run."""
@@ -257,20 +279,20 @@ class Checks:
             return
         steps = SMALL_EXAMPLE_STEPS if self._size == SMALL else EXAMPLE_STEPS
         script = [str(EXAMPLE), f"--steps={steps}"]
-        alone, _ = self._launch("sharded", 1, script)
+        reference, _ = self._launch("sharded", 1, script)
         with_kill, _ = self._launch("sharded", self._workers, script, kills=[steps // 2])
-        self._tell("examples/sharded.py: a worker is killed", len(with_kill.faults) == 1)
-        self._record_bitwise_equality("examples/sharded.py", alone, with_kill)
+        self._record_check("examples/sharded.py: a worker is killed", len(with_kill.faults) == 1)
+        self._record_bitwise_equality("examples/sharded.py", reference, with_kill)
         if self._backend is Collectives.NCCL:
             was_used = any(
                 commit.collectives == self._backend and commit.step < steps // 2 for commit in with_kill.commits
             )
-            self._tell("examples/sharded.py: NCCL was in use then", was_used, _errors(with_kill))
+            self._record_check("examples/sharded.py: NCCL was in use then", was_used, _errors(with_kill))
 
-    def _beside_fsdp(self) -> None:
+    def _compare_with_fsdp(self) -> None:
         """Time a sharded model's step under plain FSDP2 and under ElasWave, and record the times and their ratios."""
-        workers = 1 if self._shares else self._workers
-        if self._shares:
+        workers = 1 if self._shares_one_device else self._workers
+        if self._shares_one_device:
             self.result.notes.append("fsdp: timed with one worker, which exchanges nothing, as there is one device")
         plain_ms = self._sharded_step_ms(setup.PLAIN, workers)
         self.result.contenders["plain FSDP2"] = {"step_ms": spread(plain_ms)}
@@ -287,19 +309,19 @@ class Checks:
         script = ["-m", MODULE, "fsdp", contender, self._size]
         if contender == setup.PLAIN:
             launcher = [*TORCHRUN, "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
-            shown = self._run([*launcher, f"--nproc-per-node={workers}", *script], self._folder)
+            output = self._run_python([*launcher, f"--nproc-per-node={workers}", *script], self._folder)
         else:
-            _, shown = self._launch(f"fsdp-{contender}", workers, script, ELASWAVE_SPARES="0")
-        times_ms = [*map(float, re.findall(rf"{STEP_TOLD} ([\d.]+)", shown))]
+            _, output = self._launch(f"fsdp-{contender}", workers, script, ELASWAVE_SPARES="0")
+        times_ms = [*map(float, re.findall(rf"{STEP_TIME_PREFIX} ([\d.]+)", output))]
         if not times_ms:
             raise BenchError(f"no step of {contender} was carried by NCCL")
         return max(times_ms)
 
-    def _record_bitwise_equality(self, name: str, alone: History, together: History) -> None:
-        """Record whether the run `together` is bitwise equal to the single worker's run `alone`."""
-        comparison = compare(alone, together)
-        why = "; ".join(filter(None, (comparison.reason, _errors(together))))
-        self._tell(f"{name}: has the bits of one worker", comparison.verdict is Verdict.EQUAL, why)
+    def _record_bitwise_equality(self, name: str, reference: History, with_faults: History) -> None:
+        """Record whether the run `with_faults` is bitwise equal to the single worker's run `reference`."""
+        comparison = compare(reference, with_faults)
+        why = "; ".join(filter(None, (comparison.reason, _errors(with_faults))))
+        self._record_check(f"{name}: has the bits of one worker", comparison.verdict is Verdict.EQUAL, why)
 
     def _reference(self, kind: str) -> History:
         """Return the history of the same training by one worker without faults, which is run only once."""
@@ -308,14 +330,14 @@ class Checks:
             self._references[kind], _ = self._train(kind, 1, (), Collectives.LINKS)
         return self._references[kind]
 
-    def _train(self, kind: str, workers: int, kills: Sequence[int], by: Collectives) -> tuple[History, str]:
+    def _train(self, kind: str, workers: int, kills: Sequence[int], backend: Collectives) -> tuple[History, str]:
         """Run a job of `accelerator_parts`, and return its history and its output.
 
-        Rank 1 is killed in each of the steps `kills`. `by` is the collective backend.
+        Rank 1 is killed in each of the steps `kills`. `backend` is the collective backend.
         """
-        script = ["-m", MODULE, "job", kind, str(workers), by, self._size]
-        of_all_ranks = {"ELASWAVE_WORKERS": str(self._workers)} if kind in TRAINERS else {}
-        return self._launch(kind, workers, script, kills, **of_all_ranks)
+        script = ["-m", MODULE, "job", kind, str(workers), backend, self._size]
+        variables = {"ELASWAVE_WORKERS": str(self._workers)} if kind in TRAINERS else {}
+        return self._launch(kind, workers, script, kills, **variables)
 
     def _launch(
         self, name: str, workers: int, script: Sequence[str], kills: Sequence[int] = (), **variables: str
@@ -332,8 +354,10 @@ class Checks:
         if workers == 1:
             variables["ELASWAVE_SPARES"] = "0"
         launcher = [*TORCHRUN, "--rdzv-backend=elaswave", f"--rdzv-endpoint=127.0.0.1:{free_port()}"]
-        shown = self._run([*launcher, "--max-restarts=10", f"--nproc-per-node={workers}", *script], folder, **variables)
-        return read_history(folder / "runs" / "latest"), shown
+        output = self._run_python(
+            [*launcher, "--max-restarts=10", f"--nproc-per-node={workers}", *script], folder, **variables
+        )
+        return read_history(folder / "runs" / "latest"), output
 
 
 def _errors(history: History) -> str:

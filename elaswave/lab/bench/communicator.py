@@ -22,7 +22,7 @@ from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import job_secret
 from elaswave.errors import BenchError, ConfigError, PeerLost
-from elaswave.lab.bench.harness.forked import FORK, Child, Rank, connect, run_ranks, store
+from elaswave.lab.bench.harness.forked import FORK, Child, ForkedRank, connect, run_ranks, store
 from elaswave.lab.bench.harness.local_job import local_node
 from elaswave.lab.bench.harness.result import (
     PROGRESS,
@@ -30,10 +30,10 @@ from elaswave.lab.bench.harness.result import (
     Result,
     at_least,
     below,
-    gathered,
     paired_ratios,
     spread,
     summary,
+    values_by_contender,
 )
 from elaswave.lab.bench.parts import communicator_rebuild
 from elaswave.lab.bench.parts.communicator_rebuild import GRIDS
@@ -86,32 +86,34 @@ def run(arguments: argparse.Namespace) -> Result:
             "every rebuild has a store that outlives the loss; a blocked gloo survivor would first have to time out",
         ],
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
 
     def add(measured: Measured, label: str = "") -> None:
         """Add these measurements to the result's contenders, with `label` appended to each metric's name."""
         for name, metrics in summary(measured).items():
-            of_contender = result.contenders.setdefault(name, {})
-            of_contender |= {metric + label: values for metric, values in metrics.items()}
+            contender_metrics = result.contenders.setdefault(name, {})
+            contender_metrics |= {metric + label: values for metric, values in metrics.items()}
 
     if "recovery" in arguments.parts:
         for size in sizes:
-            PROGRESS.tell(f"repair after a loss, {size} ranks")
+            PROGRESS.report(f"repair after a loss, {size} ranks")
             measured = communicator_rebuild.measure(size, repetitions, timeout_s)
             add(measured, f", {size} ranks")
             result.ratios |= communicator_rebuild.ratios_of(measured, size)
         result.targets += communicator_rebuild.targets_of(result, sizes)
     if "collectives" in arguments.parts:
-        PROGRESS.tell("collectives")
+        PROGRESS.report("collectives")
         measured = measure_collectives(repetitions, timeout_s)
         add(measured)
         for name in TRANSPORTS:
-            for what in (f"{operation} {size}" for operation in OPERATIONS for size in SIZES):
-                beside = f"{GLOO} / {name}, {what}"
-                result.ratios[beside] = spread(paired_ratios(*(measured[side][f"{what}, ms"] for side in (GLOO, name))))
+            for case in (f"{operation} {size}" for operation in OPERATIONS for size in SIZES):
+                ratio_name = f"{GLOO} / {name}, {case}"
+                result.ratios[ratio_name] = spread(
+                    paired_ratios(*(measured[side][f"{case}, ms"] for side in (GLOO, name)))
+                )
                 # memory is faster everywhere; TCP no slower up to 1 MiB, and within 1.25 times gloo's time at 64 MiB
-                goal = 0.8 if name == TCP and "64 MiB" in what else 1.0
-                result.targets.append(at_least(beside, result.ratios[beside], goal))
+                goal = 0.8 if name == TCP and "64 MiB" in case else 1.0
+                result.targets.append(at_least(ratio_name, result.ratios[ratio_name], goal))
     if "freed" in arguments.parts:
         measured = measure_freed(repetitions)
         add(measured)
@@ -146,7 +148,7 @@ Call = Callable[[], object]
 _REDUCE_SCATTER = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _ALL_GATHER = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 # torch's group of all ranks, with the methods of `Group`
-_OF_GLOO = SimpleNamespace(
+_GLOO_GROUP = SimpleNamespace(
     send=dist.send,
     recv=dist.recv,
     all_reduce=dist.all_reduce,
@@ -161,67 +163,72 @@ def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[st
     Wall time is that of the slowest rank; CPU time is that of all ranks.
     """
     with store() as environment:
-        ranks = run_ranks(RANKS, lambda me: _laps(me, environment, repetitions), timeout_s)
+        ranks = run_ranks(RANKS, lambda process: _time_collectives(process, environment, repetitions), timeout_s)
     measured: dict[str, dict[str, list[float]]] = {name: {} for name in CONTENDERS}
     for operation in OPERATIONS:
-        involved, ways = (ranks[:2], 2) if operation == "P2P" else (ranks, 1)  # a ping-pong is two messages
+        timed_ranks, num_messages = (ranks[:2], 2) if operation == "P2P" else (ranks, 1)  # a ping-pong is two messages
         for size in SIZES:
             for name in CONTENDERS:
-                laps = list(zip(*(rank[f"{operation} {size} {name}"] for rank in involved), strict=True))
+                timings = list(zip(*(rank[f"{operation} {size} {name}"] for rank in timed_ranks), strict=True))
                 metrics = measured[name]
-                what = f"{operation} {size}"
-                metrics[f"{what}, ms"] = [1e3 * max(wall for wall, _ in lap) / ways for lap in laps]
-                metrics[f"{what}, cpu_ms"] = [1e3 * sum(cpu for _, cpu in lap) / ways for lap in laps]
+                case = f"{operation} {size}"
+                metrics[f"{case}, ms"] = [1e3 * max(wall for wall, _ in timing) / num_messages for timing in timings]
+                metrics[f"{case}, cpu_ms"] = [1e3 * sum(cpu for _, cpu in timing) / num_messages for timing in timings]
     return measured
 
 
-def _laps(me: Rank, environment: Mapping[str, str], repetitions: int) -> dict[str, list[list[float]]]:
+def _time_collectives(
+    process: ForkedRank, environment: Mapping[str, str], repetitions: int
+) -> dict[str, list[list[float]]]:
     """Time every operation, size and contender on one rank; each lap is [wall seconds, CPU seconds] of one call."""
     torch.set_num_threads(1)
     os.environ.update(environment)
-    connect(me.rank, me.size)
-    meshes = {name: communicator_rebuild.world(me, transport) for name, transport in TRANSPORTS.items()}
-    groups = {GLOO: _OF_GLOO, **{name: mesh.group("world") for name, mesh in meshes.items()}}
+    connect(process.rank, process.size)
+    meshes = {name: communicator_rebuild.world(process, transport) for name, transport in TRANSPORTS.items()}
+    groups = {GLOO: _GLOO_GROUP, **{name: mesh.group("world") for name, mesh in meshes.items()}}
 
-    def lap(call: Call, calls: int) -> list[float]:
-        start = me.meet()
+    def time_calls(call: Call, calls: int) -> list[float]:
+        start = process.barrier()
         cpu_s = time.process_time()
         for _ in range(calls):
             call()
         return [(time.monotonic() - start) / calls, (time.process_time() - cpu_s) / calls]
 
-    laps: dict[str, list[list[float]]] = {}
+    timings: dict[str, list[list[float]]] = {}
     for size, size_bytes in SIZES.items():
-        whole = torch.ones(size_bytes // 4)
-        part = torch.ones(size_bytes // 4 // me.size)
+        full_tensor = torch.ones(size_bytes // 4)
+        shard = torch.ones(size_bytes // 4 // process.size)
         for operation in OPERATIONS:
-            calls = {name: _call(group, operation, whole, part, me.rank) for name, group in groups.items()}
+            calls = {
+                name: _operation_call(group, operation, full_tensor, shard, process.rank)
+                for name, group in groups.items()
+            }
             for repetition in range(-1, repetitions):  # the first one is not counted
                 first = repetition % len(CONTENDERS)
                 for name in CONTENDERS[first:] + CONTENDERS[:first]:
-                    whole.zero_()
-                    times = lap(calls[name], CALLS[size] if repetition >= 0 else 1)
+                    full_tensor.zero_()
+                    times = time_calls(calls[name], CALLS[size] if repetition >= 0 else 1)
                     if repetition >= 0:
-                        laps.setdefault(f"{operation} {size} {name}", []).append(times)
-    me.meet()  # others may still read from this rank
+                        timings.setdefault(f"{operation} {size} {name}", []).append(times)
+    process.barrier()  # others may still read from this rank
     for mesh in meshes.values():
         mesh.close()
     dist.destroy_process_group()
-    return laps
+    return timings
 
 
-def _call(group: Any, operation: str, whole: torch.Tensor, part: torch.Tensor, rank: int) -> Call:
+def _operation_call(group: Any, operation: str, full_tensor: torch.Tensor, shard: torch.Tensor, rank: int) -> Call:
     """Return a function that runs `operation` once in the group, for timing.
 
-    `whole` is the full tensor and `part` one rank's share. P2P is a ping-pong of ranks 0 and 1; the others do nothing.
+    `full_tensor` is the full tensor and `shard` one rank's share. P2P is a ping-pong of ranks 0 and 1; the others do nothing.
     """
     if operation == "P2P":
-        turns = {0: (group.send, group.recv), 1: (group.recv, group.send)}.get(rank, ())
-        return lambda: [turn(whole, 1 - rank) for turn in turns]
+        transfers = {0: (group.send, group.recv), 1: (group.recv, group.send)}.get(rank, ())
+        return lambda: [transfer(full_tensor, 1 - rank) for transfer in transfers]
     return {
-        "all_reduce": lambda: group.all_reduce(whole),
-        "reduce_scatter": lambda: group.reduce_scatter(whole, part),
-        "all_gather": lambda: group.all_gather(part, whole),
+        "all_reduce": lambda: group.all_reduce(full_tensor),
+        "reduce_scatter": lambda: group.reduce_scatter(full_tensor, shard),
+        "all_gather": lambda: group.all_gather(shard, full_tensor),
     }[operation]
 
 
@@ -242,24 +249,24 @@ def measure_freed(repetitions: int) -> dict[str, dict[str, list[float]]]:
     """Time how soon a rank's death is noticed; return ms since the SIGKILL by contender, metric and repetition."""
     runs = []
     for repetition in range(repetitions):
-        PROGRESS.tell(f"interrupting blocked operations: {repetition + 1} of {repetitions}")
+        PROGRESS.report(f"interrupting blocked operations: {repetition + 1} of {repetitions}")
         with local_node(RUN_ID, SURVIVORS + 1, Timeouts()) as environment:
-            *survivors, killer = run_ranks(SURVIVORS + 1, partial(_rank, environment), FREED_TIMEOUT_S)
-        seen = {name: max(survivor[name] for survivor in survivors) for name in ("freed", "recovered")} | killer
-        ms = {name: 1e3 * (at - killer["killed"]) for name, at in seen.items()}
+            *survivors, killer = run_ranks(SURVIVORS + 1, partial(_run_rank, environment), FREED_TIMEOUT_S)
+        noticed_at = {name: max(survivor[name] for survivor in survivors) for name in ("freed", "recovered")} | killer
+        ms = {name: 1e3 * (instant - killer["killed"]) for name, instant in noticed_at.items()}
         freed = {"freed_ms": ms["freed"], "recovered_ms": ms["recovered"]}
         runs.append({MUTEX: freed, EOF: {"seen_ms": ms["eof"]}, PIDFD: {"seen_ms": ms["pidfd"]}})
-    return gathered(runs)
+    return values_by_contender(runs)
 
 
-def _rank(environment: Mapping[str, str], me: Rank) -> dict[str, float]:
+def _run_rank(environment: Mapping[str, str], process: ForkedRank) -> dict[str, float]:
     """Play one forked rank of `measure_freed`: a blocked survivor, or, as the last rank, the victim's killer."""
     os.environ.update(environment)
     torch.set_num_threads(1)
-    return _survivor(me) if me.rank < SURVIVORS else _killer(me)
+    return _run_survivor(process) if process.rank < SURVIVORS else _run_killer(process)
 
 
-class Worker:
+class MinimalMember:
     """A minimal member of a job, without an engine, whose blocked operations are interrupted when a member fails."""
 
     def __init__(self) -> None:
@@ -272,13 +279,13 @@ class Worker:
         client.on_view = self._on_view
         view = client.join(address=self.mesh.address, config_digest="bench", versions={}, deadline=deadline)
         self.mesh.attach(client.fileno(), client.on_readable)
-        self.enter(view)
+        self.apply_view(view)
 
     def _on_view(self, view: View) -> None:
         if self.applied is not None and lost_between(self.applied, view):
             self.mesh.interrupt(view.epoch)
 
-    def enter(self, view: View) -> None:
+    def apply_view(self, view: View) -> None:
         """Edit the mesh to the view's members, and run one all-reduce to show that they can communicate."""
         self.applied = view
         addresses = {member.worker_id: member.address for member in view.members}
@@ -286,37 +293,37 @@ class Worker:
         self.mesh.group("world").all_reduce(torch.ones(1024))
 
 
-def _survivor(me: Rank) -> dict[str, float]:
+def _run_survivor(process: ForkedRank) -> dict[str, float]:
     """Block on a silent peer until the victim dies, and return the times at which this rank was freed and recovered."""
-    worker = Worker()
+    worker = MinimalMember()
     group = worker.mesh.group("world")
-    names = me.exchange(worker.client.worker_id)
-    peer = group.members.index(names[(me.rank + 1) % SURVIVORS])
-    me.meet()
+    worker_ids = process.all_gather(worker.client.worker_id)
+    peer = group.members.index(worker_ids[(process.rank + 1) % SURVIVORS])
+    process.barrier()
     try:
         group.recv(torch.empty(1024), peer)
     except PeerLost:
         freed = time.monotonic()
     else:
         raise BenchError("a silent peer has sent something")
-    worker.enter(worker.client.newest_view)
+    worker.apply_view(worker.client.newest_view)
     recovered = time.monotonic()
-    me.meet()
+    process.barrier()
     return {"freed": freed, "recovered": recovered}
 
 
-def _killer(me: Rank) -> dict[str, float]:
+def _run_killer(process: ForkedRank) -> dict[str, float]:
     """Start the victim and kill it; return the times of the kill, of its socket's end of file, and of its pidfd."""
-    near, far = FORK.Pipe()
-    with near, Child(_victim, far) as victim:
-        far.close()
-        if not near.poll(FREED_TIMEOUT_S):
+    own_end, victim_end = FORK.Pipe()
+    with own_end, Child(_run_victim, victim_end) as victim:
+        victim_end.close()
+        if not own_end.poll(FREED_TIMEOUT_S):
             raise BenchError("the victim did not join")
-        near.recv()
-        me.exchange()
-        time.sleep(max(0.0, me.meet() + SETTLE_S - time.monotonic()))
+        own_end.recv()
+        process.all_gather()
+        time.sleep(max(0.0, process.barrier() + SETTLE_S - time.monotonic()))
         pidfd = linux.pidfd_open(victim.ident or 0)
-        names: dict[Any, str] = {pidfd: "pidfd", near: "eof"}
+        names: dict[Any, str] = {pidfd: "pidfd", own_end: "eof"}
         times = {"killed": time.monotonic()}
         deadline = Deadline(FREED_TIMEOUT_S)
         victim.kill()
@@ -324,15 +331,15 @@ def _killer(me: Rank) -> dict[str, float]:
             for ready in wait(list(names), deadline.left_s()):
                 times[names.pop(ready)] = time.monotonic()
         os.close(pidfd)
-    me.meet()
+    process.barrier()
     return times
 
 
-def _victim(link: Connection) -> None:
-    """Be the worker that is killed: fill `VICTIM_BYTES` of memory, join the job, report that on `link`, and wait."""
+def _run_victim(pipe: Connection) -> None:
+    """Be the worker that is killed: fill `VICTIM_BYTES` of memory, join the job, report that on `pipe`, and wait."""
     memory: Any = bytearray(VICTIM_BYTES)
     # Touch every page, so that the kernel has to free it when this process dies.
     memory[:: os.sysconf("SC_PAGE_SIZE")] = bytes(len(memory[:: os.sysconf("SC_PAGE_SIZE")]))
-    worker = Worker()
-    link.send("joined")
+    worker = MinimalMember()
+    pipe.send("joined")
     worker.mesh.wait(lambda: False)

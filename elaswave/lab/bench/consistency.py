@@ -69,55 +69,58 @@ def run(arguments: argparse.Namespace) -> Result:
     if importlib.util.find_spec("sklearn") is None:
         raise ConfigError("bench", "consistency", "some runs train on scikit-learn's digits: pip install '.[bench]'")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))
-    played: list[CaseResult] = []
+    case_results: list[CaseResult] = []
     findings = silent_corruption.Findings()
-    PROGRESS.so_far = partial(_result, arguments, played, {}, findings)
+    PROGRESS.partial_result = partial(_result, arguments, case_results, {}, findings)
     try:
-        campaign(folder, arguments, played)
-        faulty_processors(folder, arguments, findings)
+        campaign(folder, arguments, case_results)
+        measure_silent_corruption(folder, arguments, findings)
     finally:
-        if not any(run.failure for run in played):
+        if not any(run.failure for run in case_results):
             shutil.rmtree(folder, ignore_errors=True)
-    PROGRESS.tell("deviation of other systems for the same faults")
-    return _result(arguments, played, deviations(played), findings)
+    PROGRESS.report("deviation of other systems for the same faults")
+    return _result(arguments, case_results, deviations(case_results), findings)
 
 
 def _result(
-    arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured, findings: silent_corruption.Findings
+    arguments: argparse.Namespace,
+    case_results: Sequence[CaseResult],
+    other_systems: Measured,
+    findings: silent_corruption.Findings,
 ) -> Result:
     """Build the bench's result, with counts of faults and mismatches in all and by grid, and the targets.
 
-    `played` has the runs with faults, `others` the loss deviations of other systems, and `findings` the measurements
+    `case_results` has the runs with faults, `other_systems` the loss deviations of other systems, and `findings` the measurements
     with faulty processors.
     """
 
     def figures(runs: Sequence[CaseResult]) -> dict[str, list[int]]:
-        counts = {name: [run.tally[name] for run in runs] for name in COUNTS}
+        counts = {name: [run.counts[name] for run in runs] for name in COUNTS}
         return {**counts, "mismatches": [run.mismatches for run in runs]}
 
-    sums = {name: sum(values) for name, values in figures(played).items()}
-    sums |= {
-        "faults": sum(run.tally["faults"] for run in played),
-        "failed_runs": sum(bool(run.failure) for run in played),
+    total_counts = {name: sum(values) for name, values in figures(case_results).items()}
+    total_counts |= {
+        "faults": sum(run.counts["faults"] for run in case_results),
+        "failed_runs": sum(bool(run.failure) for run in case_results),
     }
-    by_grid = {f"grid {grid}": [run for run in played if run.case.grid == grid] for grid in GRIDS}
+    by_grid = {f"grid {grid}": [run for run in case_results if run.case.grid == grid] for grid in GRIDS}
     contenders = summary(
         {
-            OURS: {**sums, "loss_deviation": [run.loss_deviation for run in played]},
+            OURS: {**total_counts, "loss_deviation": [run.loss_deviation for run in case_results]},
             **{grid: figures(runs) for grid, runs in by_grid.items() if runs},
-            **others,
+            **other_systems,
             **findings.measured(),
         }
     )
-    points = sum((run.points for run in played), Counter[str]())
+    points = sum((run.counts_by_point for run in case_results), Counter[str]())
     totals = contenders[OURS]
     return Result(
         bench="consistency",
         config={
             "seed": arguments.seed,
-            "runs": len(played),
-            "steps_per_run": played[0].case.config.training.steps,
-            "cases": {str(run.case.seed): str(run.case) for run in played},
+            "runs": len(case_results),
+            "steps_per_run": case_results[0].case.config.training.steps,
+            "cases": {str(run.case.seed): str(run.case) for run in case_results},
             "points": dict(sorted(points.items())),
         },
         contenders=contenders,
@@ -129,30 +132,32 @@ def _result(
             at_most("elaswave: mean |loss - loss without faults|", totals["loss_deviation"].max, 0),
             *findings.targets(),
         ],
-        notes=[*(failure_report(run) for run in played if run.failure), silent_corruption.RIVAL],
+        notes=[*(failure_report(run) for run in case_results if run.failure), silent_corruption.RIVAL],
     )
 
 
-def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResult]) -> None:
-    """Run cases with faults and append their results to `played`, until there were enough runs and faults."""
+def campaign(folder: Path, arguments: argparse.Namespace, case_results: list[CaseResult]) -> None:
+    """Run cases with faults and append their results to `case_results`, until there were enough runs and faults."""
     runs = arguments.runs
     references = dict[object, History]()
 
-    def enough() -> bool:
-        faults = sum(run.tally["faults"] for run in played)
-        return len(played) >= runs and (faults >= arguments.faults or len(played) >= MORE_RUNS * runs)
+    def has_enough() -> bool:
+        faults = sum(run.counts["faults"] for run in case_results)
+        return len(case_results) >= runs and (faults >= arguments.faults or len(case_results) >= MORE_RUNS * runs)
 
     with closing(Starter("elaswave.engines.sharded.engine")) as starter:
-        while not enough():
-            case = case_of(arguments.seed + len(played), faults=FAULTS_PER_RUN)
-            PROGRESS.tell(f"run {len(played) + 1} of at least {runs}: {case}")
+        while not has_enough():
+            case = case_of(arguments.seed + len(case_results), faults=FAULTS_PER_RUN)
+            PROGRESS.report(f"run {len(case_results) + 1} of at least {runs}: {case}")
             if case.identity not in references:
                 references[case.identity] = reference_of(starter, folder / f"one-{len(references)}", case)
-            played.append(run_case(starter, folder / f"seed-{case.seed}", case, references[case.identity]))
-            PROGRESS.tell(summary_line(played[-1]))
+            case_results.append(run_case(starter, folder / f"seed-{case.seed}", case, references[case.identity]))
+            PROGRESS.report(summary_line(case_results[-1]))
 
 
-def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: silent_corruption.Findings) -> None:
+def measure_silent_corruption(
+    folder: Path, arguments: argparse.Namespace, findings: silent_corruption.Findings
+) -> None:
     """Measure the detection of wrong results, its false alarms and its cost, and add them to `findings`."""
     with closing(Starter()) as starter:
         silent_corruption.inject_faults(starter, folder, arguments.wrong, arguments.seed, findings)
@@ -163,7 +168,7 @@ def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: sil
 
 
 def summary_line(run: CaseResult) -> str:
-    kills, hangs, in_recovery, leaves, joins, swaps, _ = (run.tally[name] for name in COUNTS)
+    kills, hangs, in_recovery, leaves, joins, swaps, _ = (run.counts[name] for name in COUNTS)
     return (
         f"seed {run.case.seed} ({run.case}): {kills} kills, {hangs} hangs, {in_recovery} of them in recoveries, "
         f"{swaps} replaced by standbys, {leaves} leaves, {joins} joins, "
@@ -172,23 +177,25 @@ def summary_line(run: CaseResult) -> str:
 
 
 def failure_report(run: CaseResult) -> str:
-    again = f"elaswave bench consistency --runs 1 --faults 0 --seed {run.case.seed}"
-    return f"{summary_line(run)}\nagain: {again}\nevents and logs: {run.folder}\n{run.failure}"
+    repeat_command = f"elaswave bench consistency --runs 1 --faults 0 --seed {run.case.seed}"
+    return f"{summary_line(run)}\nagain: {repeat_command}\nevents and logs: {run.folder}\n{run.failure}"
 
 
-def deviations(played: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]]:
+def deviations(case_results: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]]:
     """Return how far the losses would deviate under each `Behaviour` of other systems, for the same faults.
 
     Only runs that compute in float32, and in which a whole replica has failed, are used.
     """
-    exact = [run for run in played if not run.failure and run.case.config.training.precision is Precision.FP32]
-    usable = [run for run in exact if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
+    float32_runs = [
+        run for run in case_results if not run.failure and run.case.config.training.precision is Precision.FP32
+    ]
+    usable = [run for run in float32_runs if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
     by_behaviour = {}
     if not usable:
         return by_behaviour
     for behaviour in Behaviour:
-        each = [
+        loss_deviations = [
             deviation(behaviour, reference_config(run.case), run.replicas, run.case.grid.replicas) for run in usable
         ]
-        by_behaviour[str(behaviour)] = {"loss_deviation": each}
+        by_behaviour[str(behaviour)] = {"loss_deviation": loss_deviations}
     return by_behaviour

@@ -47,7 +47,16 @@ from elaswave.continual import mnist, tasks
 from elaswave.continual.tasks import Interval, Stream, interval, paired, scores
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual_learning import perceptrons
-from elaswave.lab.bench.harness.result import PROGRESS, Metrics, Result, as_table, at_least, at_most, gathered, summary
+from elaswave.lab.bench.harness.result import (
+    PROGRESS,
+    Metrics,
+    Result,
+    as_table,
+    at_least,
+    at_most,
+    summary,
+    values_by_contender,
+)
 from elaswave.launch.bootstrap import die_with_parent
 
 
@@ -60,15 +69,15 @@ class Experiment(Result):
     matrices: dict[str, Sequence[Sequence[float]]] = field(default_factory=dict)  # (tasks, tasks) mean accuracies
 
 
-def judged(
+def score_contenders(
     name: str,
     about: str,
     settings: Mapping[str, Any],
     runs: Mapping[str, Sequence[perceptrons.Run]],
-    champion: str = perceptrons.CLASSP_FREE,
+    baseline: str = perceptrons.CLASSP_FREE,
     **config: Any,
 ) -> tuple[Experiment, dict[str, float]]:
-    """Score all contenders' runs on one stream of tasks, and compare each with the `champion`, seed by seed.
+    """Score all contenders' runs on one stream of tasks, and compare each with the `baseline`, seed by seed.
 
     Args:
         about: a sentence that describes the experiment on the result's page.
@@ -81,68 +90,73 @@ def judged(
     """
     as_dicts = {method: asdict(setting) for method, setting in settings.items()}
     intervals = {}
-    part = Experiment(bench=name, about=about, config={"settings": as_dicts, "intervals": intervals, **config})
-    by_seed = [dict(zip(runs, each, strict=True)) for each in zip(*runs.values(), strict=True)]
-    by_contender = gathered(
-        [{method: scores(run.matrix, run.untrained) for method, run in each.items()} for each in by_seed]
+    experiment = Experiment(bench=name, about=about, config={"settings": as_dicts, "intervals": intervals, **config})
+    by_seed = [dict(zip(runs, seed_runs, strict=True)) for seed_runs in zip(*runs.values(), strict=True)]
+    by_contender = values_by_contender(
+        [{method: scores(run.matrix, run.untrained) for method, run in seed_runs.items()} for seed_runs in by_seed]
     )
     leads = {}
-    ahead = f"{champion.partition(',')[0].lower()}_ahead"
+    lead_key = f"{baseline.partition(',')[0].lower()}_ahead"
     for contender, figures in by_contender.items():
         accuracy = interval(figures["accuracy"])
-        lead = paired(by_contender[champion]["accuracy"], figures["accuracy"])
+        lead = paired(by_contender[baseline]["accuracy"], figures["accuracy"])
         intervals[contender] = {"mean": accuracy.mean, "half_width": accuracy.half_width}
-        intervals[contender] |= {ahead: lead.mean, f"{ahead}_half_width": lead.half_width}
+        intervals[contender] |= {lead_key: lead.mean, f"{lead_key}_half_width": lead.half_width}
         if isinstance(setting := settings[contender], perceptrons.Setting):
             figures["state_multiple"] = [perceptrons.state_multiple(setting, len(runs[contender][0].matrix))]
-        more = "" if contender == champion else f"; {champion} ahead by {lead}"
-        part.notes.append(f"{name}: {contender}: accuracy {accuracy}{more}")
-        part.accuracies[contender] = accuracy
+        comparison = "" if contender == baseline else f"; {baseline} ahead by {lead}"
+        experiment.notes.append(f"{name}: {contender}: accuracy {accuracy}{comparison}")
+        experiment.accuracies[contender] = accuracy
         leads[contender] = 100 * lead.mean
-        part.matrices[contender] = np.mean([run.matrix for run in runs[contender]], 0).tolist()
-    part.contenders |= summary({f"{name}: {contender}": figures for contender, figures in by_contender.items()})
-    return part, leads
+        experiment.matrices[contender] = np.mean([run.matrix for run in runs[contender]], 0).tolist()
+    experiment.contenders |= summary({f"{name}: {contender}": figures for contender, figures in by_contender.items()})
+    return experiment, leads
 
 
 PAGE_WIDTH = 180  # characters in a line
 
 
-def render(parts: Mapping[str, Experiment]) -> str:
+def render(experiments: Mapping[str, Experiment]) -> str:
     """Return an HTML page with each experiment's accuracies and figures."""
     console = Console(record=True, file=io.StringIO(), width=PAGE_WIDTH)
-    for name, part in parts.items():
+    for name, experiment in experiments.items():
         console.rule(Text(name.capitalize()))
-        console.print(Text(part.about), *_accuracies(part), as_table(part))
+        console.print(Text(experiment.about), *_accuracy_tables(experiment), as_table(experiment))
     return console.export_html()
 
 
-def _accuracies(part: Experiment) -> list[Table | Text]:
+def _accuracy_tables(experiment: Experiment) -> list[Table | Text]:
     """Render the mean accuracies with their intervals, and each contender's matrix of accuracies.
 
     The best contender comes first, and higher accuracies are darker.
     """
-    order = sorted(part.accuracies, key=lambda contender: -part.accuracies[contender].mean)
+    order = sorted(experiment.accuracies, key=lambda contender: -experiment.accuracies[contender].mean)
     chart = Table("contender", "from 0 to 1", "accuracy", title="Mean on all tasks at the end, with its 95 % interval")
     for contender in order:
-        accuracy = part.accuracies[contender]
+        accuracy = experiment.accuracies[contender]
         bar = Bar(1, accuracy.mean - accuracy.half_width, accuracy.mean + accuracy.half_width, width=PAGE_WIDTH // 2)
         chart.add_row(contender, bar, str(accuracy))
     pieces: list[Table | Text] = [chart] if order else []
     for contender in order:
-        matrix = part.matrices[contender]
+        matrix = experiment.matrices[contender]
         tasks = [str(number + 1) for number in range(len(matrix))]
-        shown = Table("after task", *tasks)
-        for after, row in enumerate(matrix):
-            shown.add_row(tasks[after], *(_cell(value, ahead=task > after) for task, value in enumerate(row)))
-        pieces += [Text(f"{contender}: percent right on each task"), shown]
+        table = Table("after task", *tasks)
+        for trained_task, row in enumerate(matrix):
+            table.add_row(
+                tasks[trained_task],
+                *(_accuracy_cell(value, is_untrained=task > trained_task) for task, value in enumerate(row)),
+            )
+        pieces += [Text(f"{contender}: percent right on each task"), table]
     return pieces
 
 
-def _cell(value: float, *, ahead: bool) -> Text:
-    """Render an accuracy as a shaded percentage. `ahead` marks a task that is not learned yet."""
+def _accuracy_cell(value: float, *, is_untrained: bool) -> Text:
+    """Render an accuracy as a shaded percentage. `is_untrained` marks a task that is not learned yet."""
     grey = round(255 * (1 - value))
-    ink = "white" if value > 0.5 else "black"
-    return Text(f"{100 * value:.0f}", f"{ink} on rgb({grey},{grey},{grey}){' dim italic' if ahead else ''}")
+    text_color = "white" if value > 0.5 else "black"
+    return Text(
+        f"{100 * value:.0f}", f"{text_color} on rgb({grey},{grey},{grey}){' dim italic' if is_untrained else ''}"
+    )
 
 
 FIRST_SEED = 100
@@ -179,15 +193,15 @@ def duration_s(arguments: argparse.Namespace) -> float:
 def run(arguments: argparse.Namespace) -> Result:
     """Run the chosen experiments, in parallel if there are several cores, and write the page if one is asked for."""
     asked = [name for word in arguments.parts for name in (GEM_PARTS if word == GEM else [word])]
-    _check(asked, arguments)
+    _check_arguments(asked, arguments)
     chosen = [name for name in PARTS if name in asked]
     workers = min(len(chosen), os.cpu_count() or 1)
     done: dict[str, Experiment] = {}
-    PROGRESS.so_far = partial(_result, arguments, done)
+    PROGRESS.partial_result = partial(_result, arguments, done)
     if workers == 1:
         for name in chosen:
-            PROGRESS.tell(name)
-            done[name] = _alone(PARTS[name], arguments)
+            PROGRESS.report(name)
+            done[name] = _run_single_threaded(PARTS[name], arguments)
     else:
         _run_in_pool(chosen, workers, arguments, done)
     if arguments.page:
@@ -199,14 +213,14 @@ def _run_in_pool(
     chosen: Sequence[str], workers: int, arguments: argparse.Namespace, done: dict[str, Experiment]
 ) -> None:
     """Run the chosen parts in a pool of processes, and store each result in `done` when it is ready."""
-    PROGRESS.tell(f"{len(chosen)} parts, {workers} at once")
-    with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), _begin, (os.getpid(),)) as pool:
+    PROGRESS.report(f"{len(chosen)} parts, {workers} at once")
+    with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), _init_pool_process, (os.getpid(),)) as pool:
         # The longest are last, and so begin first.
-        tasks = {pool.submit(_alone, PARTS[name], arguments): name for name in reversed(chosen)}
+        tasks = {pool.submit(_run_single_threaded, PARTS[name], arguments): name for name in reversed(chosen)}
         try:
             for task in as_completed(tasks):
                 done[tasks[task]] = task.result()
-                PROGRESS.tell(f"{tasks[task]} is done, {len(done)} of {len(chosen)} parts")
+                PROGRESS.report(f"{tasks[task]} is done, {len(done)} of {len(chosen)} parts")
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             for process in multiprocessing.active_children():  # or else leaving this block would wait for them
@@ -216,36 +230,36 @@ def _run_in_pool(
 
 def _result(arguments: argparse.Namespace, done: Mapping[str, Experiment]) -> Result:
     """Merge the finished experiments into one result of the bench."""
-    parts = {name: done[name] for name in PARTS if name in done}
+    experiments = {name: done[name] for name in PARTS if name in done}
     contenders: dict[str, Metrics] = {}
-    for part in parts.values():
-        contenders |= part.contenders
+    for experiment in experiments.values():
+        contenders |= experiment.contenders
     return Result(
         bench="continual",
         config={
             "judged_seeds": list(_seeds(arguments)),
-            "parts": {name: dict(part.config) for name, part in parts.items()},
+            "parts": {name: dict(experiment.config) for name, experiment in experiments.items()},
             "threads": 1,
             "cores": os.cpu_count(),
         },
         contenders=contenders,
-        targets=[target for part in parts.values() for target in part.targets],
+        targets=[target for experiment in experiments.values() for target in experiment.targets],
         notes=[
             "accuracy: mean over tasks at the end; state_multiple: numbers kept per weight besides the weight;"
             " separate elastic weights as the paper keeps them (collapsed into one spring they need 2)",
-            *(note for part in parts.values() for note in part.notes),
+            *(note for experiment in experiments.values() for note in experiment.notes),
         ],
         compact=True,
     )
 
 
-def _begin(parent: int) -> None:
+def _init_pool_process(parent: int) -> None:
     """Set up a process of the pool, so that it ignores Ctrl-C and ends with the process `parent`."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends it to all; the parent ends its children
     die_with_parent(parent)
 
 
-def _alone(make: Make, arguments: argparse.Namespace) -> Experiment:
+def _run_single_threaded(make: Make, arguments: argparse.Namespace) -> Experiment:
     """Run one part with a single torch thread."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
@@ -255,42 +269,45 @@ def _alone(make: Make, arguments: argparse.Namespace) -> Experiment:
         torch.set_num_threads(threads)
 
 
-def part_on_stream(name: str, stream: Stream, seeds: Sequence[int], draws: int) -> Experiment:
+def stream_experiment(name: str, stream: Stream, seeds: Sequence[int], draws: int) -> Experiment:
     """Train all perceptron contenders on a stream, after tuning them if `draws` is set; return figures and targets."""
     settings = dict(perceptrons.KNOWN[name])
     if draws:
         settings = {
-            contender: perceptrons.best(stream, contender, settings.get(contender), draws)
-            for contender in perceptrons.DRAWS
+            contender: perceptrons.tune(stream, contender, settings.get(contender), draws)
+            for contender in perceptrons.SEARCH_SPACES
         }
     settings[perceptrons.FORGETFUL] = replace(settings[perceptrons.CLASSP_FREE], forgetful=True)
     runs = {contender: perceptrons.train(stream, setting, seeds) for contender, setting in settings.items()}
-    part, leads = judged(name, stream.about, settings, runs)
+    experiment, leads = score_contenders(name, stream.about, settings, runs)
     if name not in GOALS:
-        return part
-    least, ahead = GOALS[name]
-    accuracy = part.accuracies[perceptrons.CLASSP_FREE].mean
-    part.targets.append(at_least(f"{name}: accuracy of CLASSP", accuracy, least))
-    over = f"{name}: CLASSP ahead of"
-    part.targets += [at_least(f"{over} {other}, points", leads[other], points) for other, points in ahead.items()]
+        return experiment
+    min_accuracy, min_leads = GOALS[name]
+    accuracy = experiment.accuracies[perceptrons.CLASSP_FREE].mean
+    experiment.targets.append(at_least(f"{name}: accuracy of CLASSP", accuracy, min_accuracy))
+    prefix = f"{name}: CLASSP ahead of"
+    experiment.targets += [
+        at_least(f"{prefix} {other}, points", leads[other], points) for other, points in min_leads.items()
+    ]
     if name == PERMUTED:
         separate = perceptrons.EWC_SEPARATE
-        states = [
-            part.contenders[f"{name}: {method}"]["state_multiple"] for method in (perceptrons.CLASSP_FREE, separate)
+        state_sizes = [
+            experiment.contenders[f"{name}: {method}"]["state_multiple"]
+            for method in (perceptrons.CLASSP_FREE, separate)
         ]
-        part.targets.append(at_least(f"{over} separate EWC, points", leads[separate], -2))
-        state = states[0].median / states[1].median
-        part.targets.append(at_most(f"{name}: CLASSP's state over separate EWC's", state, 1 / 8))
-    lost = leads[perceptrons.FORGETFUL]
-    part.targets.append(at_least(f"{name}: what losing CLASSP's sums costs, points", lost, 15))
-    return part
+        experiment.targets.append(at_least(f"{prefix} separate EWC, points", leads[separate], -2))
+        state_ratio = state_sizes[0].median / state_sizes[1].median
+        experiment.targets.append(at_most(f"{name}: CLASSP's state over separate EWC's", state_ratio, 1 / 8))
+    lead_over_reset = leads[perceptrons.FORGETFUL]
+    experiment.targets.append(at_least(f"{name}: what losing CLASSP's sums costs, points", lead_over_reset, 15))
+    return experiment
 
 
 def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
     return range(FIRST_SEED, FIRST_SEED + arguments.seeds)
 
 
-def _part(name: str, arguments: argparse.Namespace) -> Experiment:
+def _run_experiment(name: str, arguments: argparse.Namespace) -> Experiment:
     """Run the experiment of this name, with the seeds and options of the command line."""
     # Imported here, as they import this module.
     from elaswave.lab.bench import styles
@@ -298,9 +315,9 @@ def _part(name: str, arguments: argparse.Namespace) -> Experiment:
 
     match name:
         case "two teachers":
-            return binary_nets.part_on_teachers(FIRST_SEED, binary_nets.Scale())
+            return binary_nets.teachers_experiment(FIRST_SEED, binary_nets.Scale())
         case "binary weights":
-            return binary_nets.part_on_nets(tasks.STREAMS[PERMUTED], _seeds(arguments))
+            return binary_nets.nets_experiment(tasks.STREAMS[PERMUTED], _seeds(arguments))
         case "generator":
             return styles.part(range(1, 1 + arguments.model_seeds), styles.Scale(), arguments.keep)
         case "language":
@@ -309,14 +326,16 @@ def _part(name: str, arguments: argparse.Namespace) -> Experiment:
             return facts.part(range(arguments.model_seeds), facts.Scale())
     if name in GEM_PARTS:
         return gem_protocol.part(name, _seeds(arguments), arguments.draws)
-    return part_on_stream(name, tasks.STREAMS[name], _seeds(arguments), arguments.draws)
+    return stream_experiment(name, tasks.STREAMS[name], _seeds(arguments), arguments.draws)
 
 
 _OTHERS = ("two teachers", "binary weights", "generator", "language", FACTS, *GEM_PARTS)
-PARTS: Mapping[str, Make] = {name: partial(_part, name) for name in (*tasks.STREAMS, *_OTHERS)}  # the longest are last
+PARTS: Mapping[str, Make] = {
+    name: partial(_run_experiment, name) for name in (*tasks.STREAMS, *_OTHERS)
+}  # the longest are last
 
 
-def _check(asked: Sequence[str], arguments: argparse.Namespace) -> None:
+def _check_arguments(asked: Sequence[str], arguments: argparse.Namespace) -> None:
     """Raise ConfigError before any training if a part is unknown, or if a package or an output folder is missing."""
     for name in asked:
         if name not in PARTS:

@@ -22,8 +22,8 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench.harness.jobs import run_python
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
-from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, gathered, spread, summary
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
+from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, spread, summary, values_by_contender
 from elaswave.lab.bench.scaling import control_costs, long_runs, worker_costs
 from elaswave.lab.bench.scaling.long_run_scripts import FRONT_ENDS
 from elaswave.lab.bench.scaling.worker_costs import meter_path, read_meters
@@ -53,7 +53,7 @@ BASE: Settings = {
     "elasticity": {"spares": 0, "collective_timeout_s": 120.0, "hang_s": 60.0},
     "run": {"callbacks": [f"{__name__}:Meter"]},
 }
-GROWN: Mapping[str, Settings] = {
+SCALED_SETTINGS: Mapping[str, Settings] = {
     "a step, by parameters": {"model": {"layers": 2 * TIMES}},
     "a step, by micro-batches": {"training": {"train_batch_size": 12 * TIMES}},
     "a recovery, by parameters": {"model": {"layers": 2 * TIMES}},
@@ -137,20 +137,20 @@ def run(arguments: argparse.Namespace) -> Result:
     """Measure the chosen parts in each repetition, and return how their costs grow with size, length and ranks."""
     runs: list[dict[str, Mapping[str, float]]] = []
     figures: dict[str, Mapping[str, float]] = {}  # of the present repetition
-    PROGRESS.so_far = lambda: _result(arguments, runs or [figures])
+    PROGRESS.partial_result = lambda: _result(arguments, runs or [figures])
     with tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent, ExitStack() as stack:
         starter = stack.enter_context(closing(Starter())) if "size" in arguments.parts else None
         for front_end in arguments.front_ends:
             long_runs.prepare(front_end, arguments.steps, Path(parent) / front_end)
         for repetition in range(arguments.repetitions):
-            PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
+            PROGRESS.report(f"repetition {repetition + 1} of {arguments.repetitions}")
             if starter is not None:
-                figures.update(_measure(starter, Path(parent) / str(repetition)))
+                figures.update(_measure_sizes(starter, Path(parent) / str(repetition)))
             for front_end, step in product(arguments.front_ends, arguments.steps):
-                PROGRESS.tell(name := long_runs.contender_name(front_end, step))
+                PROGRESS.report(name := long_runs.contender_name(front_end, step))
                 figures[name] = long_runs.measure(step, Path(parent) / front_end)
             for ranks in arguments.ranks:
-                PROGRESS.tell(f"{ranks} light workers")
+                PROGRESS.report(f"{ranks} light workers")
                 figures.update(control_costs.measure(ranks))
             if arguments.workers:
                 figures.update(_measure_workers(arguments.workers, Path(parent) / str(repetition)))
@@ -161,22 +161,25 @@ def run(arguments: argparse.Namespace) -> Result:
 
 def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[str, float]]]) -> Result:
     """Build the result from each repetition's figures, with targets for large over small, and late over early."""
-    measured = gathered(runs)
+    measured = values_by_contender(runs)
     ratios = {
-        f"{name}, {metric}": spread(more / max(usual, 1e-9) for more, usual in zip(larger[metric], values, strict=True))
+        f"{name}, {metric}": spread(
+            large_value / max(usual_value, 1e-9)
+            for large_value, usual_value in zip(larger[metric], values, strict=True)
+        )
         for name, metrics in measured.items()
         if (larger := measured.get(f"{TIMES} times {name}"))
         for metric, values in metrics.items()
     }
-    of_length = long_runs.ratios_of(measured, arguments.front_ends, arguments.steps)
+    length_ratios = long_runs.ratios_of(measured, arguments.front_ends, arguments.steps)
     return Result(
         bench="growth",
         config={"times": TIMES, "workers": WORKERS, "repetitions": arguments.repetitions, "steps": arguments.steps},
         contenders=summary(measured),
-        ratios=ratios | of_length,
+        ratios=ratios | length_ratios,
         targets=[
             *(at_most(name, ratio, TIMES) for name, ratio in ratios.items()),
-            *(at_most(name, ratio, long_runs.GOAL) for name, ratio in of_length.items()),
+            *(at_most(name, ratio, long_runs.GOAL) for name, ratio in length_ratios.items()),
             *control_costs.targets(measured, arguments.ranks),
             *worker_costs.targets(measured, arguments.workers),
         ],
@@ -193,76 +196,80 @@ def _measure_workers(sizes: Sequence[int], folder: Path) -> Iterator[tuple[str, 
     """Run a job of real workers for each kind and size, and yield its name with its messages and bytes per step."""
     with closing(Starter(*worker_costs.IMPORTS)) as starter:
         for kind, size in product(worker_costs.KINDS, sizes):
-            PROGRESS.tell(name := worker_costs.contender_name(kind, size))
+            PROGRESS.report(name := worker_costs.contender_name(kind, size))
             yield name, worker_costs.measure(starter, folder / f"{kind}-{size}", kind, size)
 
 
-def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str, float]]]:
+def _measure_sizes(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str, float]]]:
     """Run each workload at its usual and its tenfold size, and yield the name and resource use of each."""
     sizes = (("", 1), (f"{TIMES} times ", TIMES))
-    for name, more in GROWN.items():
-        lost = "recovery" in name
-        for prefix, times in sizes:
-            run = folder / f"{prefix}{name}".replace(" ", "-")
-            _train(starter, run, more if times > 1 else {}, [STEPS // 2] if lost else [])
-            yield prefix + name, _recovery(run) if lost else _step(run)
-    for prefix, times in sizes:
-        text = folder / f"{times}.txt"
-        run = folder / f"data-{times}"
+    for name, changes in SCALED_SETTINGS.items():
+        has_failure = "recovery" in name
+        for prefix, factor in sizes:
+            run_folder = folder / f"{prefix}{name}".replace(" ", "-")
+            _train(starter, run_folder, changes if factor > 1 else {}, [STEPS // 2] if has_failure else [])
+            yield prefix + name, _recovery_cost(run_folder) if has_failure else _step_cost(run_folder)
+    for prefix, factor in sizes:
+        text = folder / f"{factor}.txt"
+        run_folder = folder / f"data-{factor}"
         line = "".join(f"{number * number} is the square of {number}\n" for number in range(2000))
-        text.write_text((line * (times * TEXT_BYTES // len(line) + 1))[: times * TEXT_BYTES])
-        _train(starter, run, {"data": {"source": "text", "path": str(text)}, "training": {"steps": 2}}, [])
-        first = [rows[0] for rows in read_meters(run)]
+        text.write_text((line * (factor * TEXT_BYTES // len(line) + 1))[: factor * TEXT_BYTES])
+        _train(starter, run_folder, {"data": {"source": "text", "path": str(text)}, "training": {"steps": 2}}, [])
+        first = [rows[0] for rows in read_meters(run_folder)]
         yield f"{prefix}the first step, by data", {key: sum(row[key] for row in first) for key in ("cpu_s", "mib")}
         text.unlink()
-    for prefix, times in sizes:  # only the number of events matters
-        steps = times * MANY_STEPS
-        run = folder / f"steps-{times}"
+    for prefix, factor in sizes:  # only the number of events matters
+        steps = factor * MANY_STEPS
+        run_folder = folder / f"steps-{factor}"
         small = {
             "model": {"layers": 1, "width": 16, "heads": 2, "sequence_length": 8},
             "training": {"train_batch_size": 3, "micro_batch_size": 1, "steps": steps},
         }
-        _train(starter, run, small, range(STEPS_APART // 2, steps, STEPS_APART))
-        oldest = max(read_meters(run), key=len)
+        _train(starter, run_folder, small, range(STEPS_APART // 2, steps, STEPS_APART))
+        oldest = max(read_meters(run_folder), key=len)
         yield f"{prefix}a run, by steps and losses", {"cpu_s": oldest[-1]["cpu_s"] - oldest[0]["cpu_s"]}
-        for command, words in COMMANDS.items():
-            used_s = max(0.0, _cpu_s([*words, str(run)]) - _cpu_s([words[0], "--help"]))  # without what starting takes
+        for command, args in COMMANDS.items():
+            used_s = max(
+                0.0, _command_cpu_s([*args, str(run_folder)]) - _command_cpu_s([args[0], "--help"])
+            )  # without what starting takes
             yield f"{prefix}elaswave {command}, by steps and losses", {"cpu_s": used_s}
 
 
-def _train(starter: Starter, folder: Path, changes: Settings, losses: Sequence[int]) -> None:
-    """Run a job with `changes` to the base settings, and kill a worker in each of the steps `losses`."""
+def _train(starter: Starter, folder: Path, changes: Settings, kill_steps: Sequence[int]) -> None:
+    """Run a job with `changes` to the base settings, and kill a worker in each of the steps `kill_steps`."""
     values = {section: {**BASE.get(section, {}), **changes.get(section, {})} for section in {*BASE, *changes}}
-    faults = scenario_toml([Kill(ranks=(1,), step=step, phase="backward") for step in losses])
-    PROGRESS.tell(folder.name.replace("-", " "))
-    with MiniJob(starter, folder, config=config_toml(values), workers=WORKERS, faults=faults, suspicion_s=5.0) as job:
+    faults = scenario_toml([Kill(ranks=(1,), step=step, phase="backward") for step in kill_steps])
+    PROGRESS.report(folder.name.replace("-", " "))
+    with LocalJob(starter, folder, config=config_toml(values), workers=WORKERS, faults=faults, suspicion_s=5.0) as job:
         job.wait(TIMEOUT_S)
 
 
-def _used(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:
+def _cpu_s_by_step(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:
     """Return one worker's CPU seconds by step, from its running totals at each commit; the first step is missing."""
     return {int(after["step"]): after["cpu_s"] - before["cpu_s"] for before, after in pairwise(rows)}
 
 
-def _step(folder: Path) -> dict[str, float]:
+def _step_cost(folder: Path) -> dict[str, float]:
     """Return the median CPU seconds of a step after the warm-up, and the peak MiB, both summed over workers."""
     workers = read_meters(folder)
-    steps = [_used(rows) for rows in workers]
+    steps = [_cpu_s_by_step(rows) for rows in workers]
     cpu_s = [sum(used.get(step, 0.0) for used in steps) for step in range(WARM_STEPS + 1, STEPS)]
     return {"cpu_s": median(cpu_s), "mib": sum(rows[-1]["mib"] for rows in workers)}
 
 
-def _recovery(folder: Path) -> dict[str, float]:
+def _recovery_cost(folder: Path) -> dict[str, float]:
     """Return the CPU seconds that the survivors use for the interrupted step beyond those of a healthy step."""
-    survivors = [_used(rows) for rows in read_meters(folder) if rows[0]["step"] == 1 and rows[-1]["step"] == STEPS]
-    hit = STEPS // 2  # the step in which a worker was killed
-    healthy = [median(s for step, s in used.items() if WARM_STEPS < step < hit) for used in survivors]
-    return {"cpu_s": sum(used[hit] for used in survivors) - sum(healthy)}
+    survivors = [
+        _cpu_s_by_step(rows) for rows in read_meters(folder) if rows[0]["step"] == 1 and rows[-1]["step"] == STEPS
+    ]
+    kill_step = STEPS // 2  # the step in which a worker was killed
+    healthy = [median(s for step, s in cpu_s.items() if WARM_STEPS < step < kill_step) for cpu_s in survivors]
+    return {"cpu_s": sum(cpu_s[kill_step] for cpu_s in survivors) - sum(healthy)}
 
 
-def _cpu_s(words: Sequence[str]) -> float:
+def _command_cpu_s(args: Sequence[str]) -> float:
     """Run an `elaswave` command, and return the CPU seconds that it used."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    run_python(f"elaswave {' '.join(words)}", ["-m", "elaswave.cli.main", *words], TIMEOUT_S)
+    run_python(f"elaswave {' '.join(args)}", ["-m", "elaswave.cli.main", *args], TIMEOUT_S)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime

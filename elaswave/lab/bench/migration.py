@@ -25,7 +25,7 @@ from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import connect_job
-from elaswave.lab.bench.harness.forked import Rank, run_ranks
+from elaswave.lab.bench.harness.forked import ForkedRank, run_ranks
 from elaswave.lab.bench.harness.local_job import local_node
 from elaswave.lab.bench.harness.result import (
     PROGRESS,
@@ -40,7 +40,7 @@ from elaswave.lab.bench.harness.result import (
     summary,
 )
 from elaswave.lab.bench.workloads.fixed_time_layers import Blocks, Vectors
-from elaswave.lab.bench.workloads.pipeline_loop import attempts_made
+from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.run.events import StepPart
 from elaswave.state.numerics.digests import combine
@@ -62,7 +62,7 @@ SETTLED_STEPS = 3
 START_TIMEOUT_S = 180.0
 VISIT_TIMEOUT_S = 300.0
 
-SHARED = (
+SHARED_CORES_NOTE = (
     "what all of them do before they compute, such as to agree and to plan, takes longer than with cores of their own; "
     "it is part of every stall, and of larger ones a smaller part: of wider models, as a rule"
 )
@@ -113,11 +113,11 @@ def run(arguments: argparse.Namespace) -> Result:
             "steps_compared": 0,
         },
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     for width in arguments.widths:
-        PROGRESS.tell(f"width {width}: starting the jobs with {' and '.join(ZeroLayout)} shards")
+        PROGRESS.report(f"width {width}: starting the jobs with {' and '.join(ZeroLayout)} shards")
         ranks = measure(arguments, width)
-        compare(ranks)
+        check_digests(ranks)
         moves = {name: [rank["moves"][name] for rank in ranks if name in rank["moves"]] for name in CONTENDERS}
         measured = {name: figures(workers) for name, workers in moves.items()}
         ratios = ratios_of(measured)
@@ -127,7 +127,7 @@ def run(arguments: argparse.Namespace) -> Result:
         result.targets += [replace(target, name=label + target.name) for target in targets_of(ratios, data_parallel)]
         result.config["steps_compared"] += len(ranks[-1]["digests"])
         result.notes = [
-            f"{arguments.workers} paced workers share {os.cpu_count()} cores: {SHARED}",
+            f"{arguments.workers} paced workers share {os.cpu_count()} cores: {SHARED_CORES_NOTE}",
             *NOTES,
             f"every step's digest equals that of one worker without a move: {result.config['steps_compared']} steps",
         ]
@@ -146,16 +146,18 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
         raise ConfigError("--layer-ms", arguments.layer_ms, "give 0 or more")
 
 
-def compare(ranks: Sequence[Any]) -> None:
+def check_digests(ranks: Sequence[Any]) -> None:
     """Raise BenchError if moving layers has changed some worker's state.
 
     `ranks` is the result of `measure`, whose last item has the digests of a single worker without a move.
     """
-    truth = ranks[-1]["digests"]
+    expected = ranks[-1]["digests"]
     for number, rank in enumerate(ranks):
-        wrong = [step for step, digest in rank["digests"].items() if truth[step] != digest]
-        if wrong:
-            raise BenchError(f"worker {number}: the state of step {min(wrong)} is not that of a run without a move")
+        wrong_steps = [step for step, digest in rank["digests"].items() if expected[step] != digest]
+        if wrong_steps:
+            raise BenchError(
+                f"worker {number}: the state of step {min(wrong_steps)} is not that of a run without a move"
+            )
 
 
 def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
@@ -164,34 +166,34 @@ def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
     `workers` has each worker's records of its moves, which go there and back in turns. The slowest worker counts.
     """
 
-    def of(key: str) -> np.ndarray:
+    def stacked(key: str) -> np.ndarray:
         return np.array([[move[key] for move in moves] for moves in workers])  # (workers, moves, ...)
 
-    def usual(values: np.ndarray) -> np.ndarray:
+    def healthy_median(values: np.ndarray) -> np.ndarray:
         """Return for each move the median of healthy steps with the same layout, (moves,).
 
         `values` is (moves, steps). The step of a move and the one after it don't count as healthy.
         """
         return np.array([np.median(values[move % LAYOUTS :: LAYOUTS, 2:]) for move in range(len(values))])
 
-    committed = of("committed").max(0)
-    waited_at_end_s = of("waited_at_end_s").max(0)
+    committed = stacked("committed").max(0)
+    waited_at_end_s = stacked("waited_at_end_s").max(0)
     steps_s = np.diff(committed)  # (moves, steps) from one commit to the next; a layer moves in the first
-    until_s = of("first_forward").max(0) - committed[:, :-1]  # until the last worker computes
-    until_computing_s = until_s[:, 0] - usual(until_s)
-    healthy_s = usual(steps_s)
-    state = of("state_bytes")
+    until_s = stacked("first_forward").max(0) - committed[:, :-1]  # until the last worker computes
+    until_computing_s = until_s[:, 0] - healthy_median(until_s)
+    healthy_s = healthy_median(steps_s)
+    state = stacked("state_bytes")
     metrics = {
         "stall_ms": 1e3 * (until_computing_s + waited_at_end_s),
         "until_computing_ms": 1e3 * until_computing_s,
         "waited_at_end_ms": 1e3 * waited_at_end_s,
-        "resumed_ms": 1e3 * (of("resumed").max(0) - committed[:, 0]),
+        "resumed_ms": 1e3 * (stacked("resumed").max(0) - committed[:, 0]),
         "step_longer_ms": 1e3 * (steps_s[:, 0] - healthy_s),
         "next_step_longer_ms": 1e3 * (steps_s[:, 1] - healthy_s),
         "healthy_step_ms": 1e3 * healthy_s,
         "state_received_mib": state.max(0) / 2**20,
         "state_received_by_all_mib": state.sum(0) / 2**20,
-        "weights_received_mib": of("weight_bytes").max(0) / 2**20,
+        "weights_received_mib": stacked("weight_bytes").max(0) / 2**20,
     }
     return {metric: values.tolist() for metric, values in metrics.items()}
 
@@ -200,8 +202,8 @@ def ratios_of(measured: Measured) -> dict[str, Spread]:
     """Return each contender's stall, added step time and moved state, relative to blocking, contiguous migration."""
     ratios = {}
     for name in (name for name in CONTENDERS if name != BASELINE):
-        bytes_too = ("state_received_mib",) if name.startswith(ZeroLayout.INTERLEAVED) else ()
-        for metric in ("stall_ms", "step_longer_ms", *bytes_too):
+        byte_metrics = ("state_received_mib",) if name.startswith(ZeroLayout.INTERLEAVED) else ()
+        for metric in ("stall_ms", "step_longer_ms", *byte_metrics):
             if pairs := paired_ratios(measured[name][metric], measured[BASELINE][metric]):
                 ratios[f"{name} / {BASELINE}, {metric}"] = spread(pairs)
     return ratios
@@ -220,7 +222,7 @@ def targets_of(ratios: dict[str, Spread], data_parallel: int) -> list[Target]:
     ]
 
 
-def config_of(arguments: argparse.Namespace, kind: ZeroLayout, *, background: bool = True) -> Config:
+def config_of(arguments: argparse.Namespace, layout: ZeroLayout, *, background: bool = True) -> Config:
     return from_mapping(
         {
             "training": {
@@ -228,7 +230,7 @@ def config_of(arguments: argparse.Namespace, kind: ZeroLayout, *, background: bo
                 "train_batch_size": 2 * arguments.workers // STAGES,
                 "micro_batch_size": 1,
             },
-            "parallelism": {"stages": STAGES, "zero_layout": str(kind)},
+            "parallelism": {"stages": STAGES, "zero_layout": str(layout)},
             "planner": {"measure_steps": 0},  # the costs are given
             "elasticity": {"spares": 0, "background_migration": background},
             "snapshot": {"copies": arguments.copies},
@@ -242,41 +244,43 @@ def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
     The last item is that of a single worker without a move.
     """
     import_compiler()
-    kinds = list(ZeroLayout)
+    layouts = list(ZeroLayout)
     workers = arguments.workers
     moves = len(CONTENDERS) * arguments.repetitions
     timeout_s = START_TIMEOUT_S + (1 + moves) * VISIT_TIMEOUT_S
-    turns = count(1)
+    move_numbers = count(1)
     with ExitStack() as nodes:
-        timeouts = Timeouts.from_settings(config_of(arguments, kinds[0]).elasticity)
-        environments = [nodes.enter_context(local_node(f"bench-migration-{kind}", workers, timeouts)) for kind in kinds]
+        timeouts = Timeouts.from_settings(config_of(arguments, layouts[0]).elasticity)
+        environments = [
+            nodes.enter_context(local_node(f"bench-migration-{layout}", workers, timeouts)) for layout in layouts
+        ]
 
-        def body(me: Rank) -> Any:
+        def run_rank(process: ForkedRank) -> Any:
             """Run a forked rank as a worker of one of the jobs: each ZeRO layout has `workers` consecutive ranks."""
-            turn = me.rank // workers
-            os.environ.update(environments[turn])
-            return _work(me, arguments, width, kinds[turn])
+            job_index = process.rank // workers
+            os.environ.update(environments[job_index])
+            return _run_worker(process, arguments, width, layouts[job_index])
 
-        def heard(_: list[Any]) -> None:
-            PROGRESS.tell(f"width {width}: move there and back {next(turns)} of {moves}")
+        def report_progress(_: list[Any]) -> None:
+            PROGRESS.report(f"width {width}: move there and back {next(move_numbers)} of {moves}")
 
-        ranks = run_ranks(workers * len(kinds), body, timeout_s, heard)
+        ranks = run_ranks(workers * len(layouts), run_rank, timeout_s, report_progress)
     steps = max(max(rank["digests"]) for rank in ranks)
-    return ranks + run_ranks(1, lambda me: _unharmed(arguments, width, steps), timeout_s)
+    return ranks + run_ranks(1, lambda process: _reference_run(arguments, width, steps), timeout_s)
 
 
 class _Training:
     def __init__(self, config: Config, layers: int, width: int, layer_s: float) -> None:
         """Join the job as one worker, with a model whose layers each take at least `layer_s` seconds in forward."""
         self.first_forward: dict[int, float] = {}
-        self.job = connect_job(config, probe=self._reached)
+        self.job = connect_job(config, probe=self._on_step_point)
         self.engine = layers_of(self.job)
         self.model = self.job.pipeline(Blocks(layers, width, layer_s), Vectors(SEQUENCE_LENGTH, width))
         optimizer = self.job.shard(optimizer_maker(config.optimizer), self.model, schedule=schedule_of(config))
-        self._attempts = attempts_made(self.job, self.model, optimizer)
+        self._attempts = pipeline_steps(self.job, self.model, optimizer)
         self.digests: dict[int, str] = {}
 
-    def _reached(self, step: int, point: str, _: object) -> None:
+    def _on_step_point(self, step: int, point: str, _: object) -> None:
         """Note when each step's first forward begins. The job calls this probe at every point of a step."""
         if point == StepPart.FORWARD:
             self.first_forward.setdefault(step, time.monotonic())
@@ -288,41 +292,41 @@ class _Training:
         self.digests[self.job.step] = f"{combine(self.engine.shards.digests[self.job.step]):016x}"
         return committed
 
-    def there_and_back(self) -> list[Move]:
+    def move_and_move_back(self) -> list[Move]:
         """Move one layer to the second stage and back again, and return the records of both moves."""
         outward = self._move(self.step(), shifted=True)
         return [outward, self._move(outward["committed"][-1], shifted=False)]
 
-    def _move(self, before: float, *, shifted: bool) -> Move:
+    def _move(self, last_commit_s: float, *, shifted: bool) -> Move:
         """Move a layer by changing the layers' costs, train a few steps, and return times and bytes received.
 
-        `before` is the time of the last commit. With `shifted` the second stage gains a layer; without, it gives that
+        `last_commit_s` is the time of the last commit. With `shifted` the second stage gains a layer; without, it gives that
         back.
         """
         engine = self.engine
         stage = self.model.stage
-        number = self.job.step + 1
-        held = stage.held_layers
+        first_step = self.job.step + 1
+        layers_before = stage.held_layers
         half = stage.layers.num_layers // STAGES
         # With `shifted`, the first half of the layers costs so much more that the planner moves one to stage 2.
         stage.layers.set_costs([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
         rearrange(engine.member, "other costs of layers")
-        if stage.held_layers == held:
+        if stage.held_layers == layers_before:
             raise BenchError("no layer has moved")
         resumed = time.monotonic()
         waited_s = engine.migration.waited_s
-        committed = [before, *(self.step() for _ in range(1 + SETTLED_STEPS))]
+        committed = [last_commit_s, *(self.step() for _ in range(1 + SETTLED_STEPS))]
         return {
             "committed": committed,
             "resumed": resumed,
-            "first_forward": [self.first_forward[step] for step in range(number, number + len(committed) - 1)],
+            "first_forward": [self.first_forward[step] for step in range(first_step, first_step + len(committed) - 1)],
             "waited_at_end_s": engine.migration.waited_s - waited_s,
             "state_bytes": engine.migration.bytes_received,
             "weight_bytes": engine.migration.weight_bytes,
         }
 
 
-def _unharmed(arguments: argparse.Namespace, width: int, steps: int) -> Any:
+def _reference_run(arguments: argparse.Namespace, width: int, steps: int) -> Any:
     """Train on one worker without moving a layer, and return the digests that the measured jobs must match."""
     training = _Training(config_of(arguments, ZeroLayout.CONTIGUOUS), arguments.layers, width, 0.0)
     while training.job.step < steps:
@@ -330,21 +334,21 @@ def _unharmed(arguments: argparse.Namespace, width: int, steps: int) -> Any:
     return {"moves": {}, "digests": training.digests}
 
 
-def _work(me: Rank, arguments: argparse.Namespace, width: int, kind: ZeroLayout) -> Any:
+def _run_worker(process: ForkedRank, arguments: argparse.Namespace, width: int, layout: ZeroLayout) -> Any:
     """Run one worker: move a layer there and back in turns with the other job, and return the moves and digests.
 
     The other job's workers wait meanwhile.
     """
-    configs = {f"{kind}, {mode}": config_of(arguments, kind, background=mode == BACKGROUND) for mode in MODES}
-    training = _Training(configs[f"{kind}, {BLOCKING}"], arguments.layers, width, arguments.layer_ms / 1e3)
+    configs = {f"{layout}, {mode}": config_of(arguments, layout, background=mode == BACKGROUND) for mode in MODES}
+    training = _Training(configs[f"{layout}, {BLOCKING}"], arguments.layers, width, arguments.layer_ms / 1e3)
     training.step()
-    training.there_and_back()  # a warm-up, as the first use of memory is slow
+    training.move_and_move_back()  # a warm-up, as the first use of memory is slow
     moves: dict[str, list[Move]] = {name: [] for name in CONTENDERS if name in configs}
     for repetition in range(arguments.repetitions):
         for name in random.Random(repetition).sample(CONTENDERS, len(CONTENDERS)):
-            me.meet()
+            process.barrier()
             if name in moves:
                 training.job.member.config = configs[name]
-                moves[name] += training.there_and_back()
+                moves[name] += training.move_and_move_back()
     # The job isn't closed: the node would then kill this worker before it has returned its measurements.
     return {"moves": moves, "digests": training.digests}

@@ -50,7 +50,7 @@ from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench.harness import jobs
 from elaswave.lab.bench.harness.jobs import FaultKind, LoggedJob, Processes, RecoveryCost
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import (
     PROGRESS,
     Metrics,
@@ -144,8 +144,8 @@ class Row:
         return [*start, str(outcome.struck_t), str(outcome.slot), str(outcome.recovered_t), *texts]
 
 
-def case_name(blow: str, workers: int, millions: float = 0.0) -> str:
-    return f"{blow}, {workers} workers" + (f", {sizes.label(millions)}" if millions else "")
+def case_name(fault_kind: str, workers: int, millions: float = 0.0) -> str:
+    return f"{fault_kind}, {workers} workers" + (f", {sizes.label(millions)}" if millions else "")
 
 
 def by_case_and_contender(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
@@ -154,18 +154,22 @@ def by_case_and_contender(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]
     return {case: grouped((row.contender, row) for row in of_case) for case, of_case in by_case.items()}
 
 
-def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
-    """Return the whole report as Markdown. `grown` has how recoveries grow with the workers, if that was measured."""
-    parts = [f"# {TITLE}", machine_text(on), CPU_SHORTCUTS]
-    parts += [f"- {name}: {CONTENDERS[name].does}" for name in dict.fromkeys(row.contender for row in rows)]
+def report(rows: Sequence[Row], growth: Growth, machine_info: Mapping[str, Any]) -> str:
+    """Return the whole report as Markdown. `growth` has how recoveries grow with the workers, if that was measured."""
+    parts = [f"# {TITLE}", machine_text(machine_info), CPU_SHORTCUTS]
+    parts += [f"- {name}: {CONTENDERS[name].description}" for name in dict.fromkeys(row.contender for row in rows)]
     for title, contenders in by_case_and_contender(rows).items():
         lines = []
-        for name, its_rows in contenders.items():
-            metrics = figures(its_rows)
-            recovered = sum(row.outcome is not None for row in its_rows)
+        for name, contender_rows in contenders.items():
+            metrics = figures(contender_rows)
+            recovered = sum(row.outcome is not None for row in contender_rows)
             spreads = [metrics.get(f"{key}_s") for key in ("mttr", "stall", "cost", "back", "lost", "limit", *SEGMENTS)]
             lines.append(
-                [name, f"{recovered} of {len(its_rows)}", *(f"{of.median:.3f}" if of else "" for of in spreads)]
+                [
+                    name,
+                    f"{recovered} of {len(contender_rows)}",
+                    *(f"{values.median:.3f}" if values else "" for values in spreads),
+                ]
             )
         header = [
             "medians",
@@ -183,13 +187,13 @@ def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     parts += ["## Every fault", EXPLAINED, markdown_table(HEADER, lines)]
     if failures := [f"- {row.name}: {row.why.splitlines()[0]}" for row in rows if row.why]:
         parts += ["## What did not recover, and why", *failures]
-    if grown:
-        by_size = {str(workers): seconds for workers, seconds in grown.items()}
-        by_size |= {f"~{workers}": extrapolate(grown, workers) for workers in EXTRAPOLATED if len(grown) > 1}
+    if growth:
+        by_size = {str(workers): seconds for workers, seconds in growth.items()}
+        by_size |= {f"~{workers}": extrapolate(growth, workers) for workers in EXTRAPOLATED if len(growth) > 1}
         header = ["workers", "MTTR s", *(part.removesuffix("_s").removesuffix(", s") for part in by_size[min(by_size)])]
         parts += ["## By workers", GROWTH_EXPLAINED]
-        wholes = {name: sum(s for part, s in of.items() if part.endswith("_s")) for name, of in by_size.items()}
-        lines = [[name, *(f"{s:.3f}" for s in (wholes[name], *of.values()))] for name, of in by_size.items()]
+        totals = {name: sum(s for part, s in values.items() if part.endswith("_s")) for name, values in by_size.items()}
+        lines = [[name, *(f"{s:.3f}" for s in (totals[name], *values.values()))] for name, values in by_size.items()]
         parts.append(markdown_table(header, lines))
     return "\n\n".join(parts) + "\n"
 
@@ -210,10 +214,10 @@ GROWTH_EXPLAINED = (
 )
 
 
-def measure(config: Config, counts: Sequence[int], folder: Path) -> Growth:
+def measure_growth(config: Config, counts: Sequence[int], folder: Path) -> Growth:
     """Measure the phases of a recovery, and the repair of communication alone, for each number of workers."""
     counts = sorted(set(counts))
-    PROGRESS.tell(f"repair of communication alone, {', '.join(map(str, counts))} workers")
+    PROGRESS.report(f"repair of communication alone, {', '.join(map(str, counts))} workers")
     repairs = {
         size: communicator_rebuild.measure(size, REPAIRS, TIMEOUT_S) for size in counts
     }  # forks, so before there are threads
@@ -228,7 +232,7 @@ def measure(config: Config, counts: Sequence[int], folder: Path) -> Growth:
 
 def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dict[str, float]:
     """Return the median seconds of each phase and of the repeated step, as one worker after another is killed."""
-    PROGRESS.tell(f"recoveries of {workers} workers in miniature")
+    PROGRESS.report(f"recoveries of {workers} workers in miniature")
     faults = [
         Kill(ranks=(1 + number % (workers - 1),), step=STEPS_APART * (number + 1), phase="backward")
         for number in range(FAULTS)
@@ -238,7 +242,7 @@ def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dic
     values["training"] |= {"steps": STEPS_APART * (FAULTS + 1), **batch}
     values["elasticity"] |= {"collective_timeout_s": 120.0, "hang_s": 60.0}
     options = {"config": config_toml(values), "faults": scenario_toml(faults)}
-    with MiniJob(starter, folder / f"{workers}-workers", workers=workers, suspicion_s=5.0, **options) as job:
+    with LocalJob(starter, folder / f"{workers}-workers", workers=workers, suspicion_s=5.0, **options) as job:
         history = job.wait(TIMEOUT_S)
     complete = [
         recovery for recovery in recoveries(history) if recovery.mttr_s is not None and recovery.superseded_by is None
@@ -253,8 +257,11 @@ def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
     Each follows the straight line that fits best, but never falls below its value at the largest measured size.
     """
     return {
-        name: max(last, float(np.polyval(np.polyfit([*measured], [of[name] for of in measured.values()], 1), workers)))
-        for name, last in measured[max(measured)].items()
+        name: max(
+            largest_measured,
+            float(np.polyval(np.polyfit([*measured], [seconds[name] for seconds in measured.values()], 1), workers)),
+        )
+        for name, largest_measured in measured[max(measured)].items()
     }
 
 
@@ -311,22 +318,22 @@ def run(arguments: argparse.Namespace) -> Result:
     config = arguments.workload
     folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
-    PROGRESS.so_far = partial(_result, arguments, config, rows, {}, folder)
-    for blow, workers, millions in product(arguments.faults, arguments.workers, arguments.sizes or [0.0]):
-        for row in _rounds(config, arguments, FaultKind(blow), workers, millions, folder):
+    PROGRESS.partial_result = partial(_result, arguments, config, rows, {}, folder)
+    for fault_kind, workers, millions in product(arguments.faults, arguments.workers, arguments.sizes or [0.0]):
+        for row in _measure_case(config, arguments, FaultKind(fault_kind), workers, millions, folder):
             rows.append(row)
             _write(folder, rows, {})  # so that whoever stops the bench has what was measured
     if not any(row.outcome is not None for row in rows):
         raise BenchError("\n".join(f"{row.name}: {row.why}" for row in rows))
-    grown = measure(config, arguments.growth, folder / "growth") if arguments.growth else {}
-    _write(folder, rows, grown)
-    return _result(arguments, config, rows, grown, folder)
+    growth = measure_growth(config, arguments.growth, folder / "growth") if arguments.growth else {}
+    _write(folder, rows, growth)
+    return _result(arguments, config, rows, growth, folder)
 
 
-def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], grown: Growth, folder: Path) -> Result:
+def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], growth: Growth, folder: Path) -> Result:
     """Build the bench's result: each contender's recovery costs by case, their ratios to ours, and the targets.
 
-    `grown` has the phases by number of workers, if measured, and `folder` is where the report lies.
+    `growth` has the phases by number of workers, if measured, and `folder` is where the report lies.
     """
     failed = [row for row in rows if row.outcome is None]
     result = Result(
@@ -344,7 +351,7 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
             "failed": {name: sum(row.contender == name for row in failed) for name in arguments.contenders},
         },
         notes=[
-            *(f"{name}: {CONTENDERS[name].does}" for name in arguments.contenders),
+            *(f"{name}: {CONTENDERS[name].description}" for name in arguments.contenders),
             CPU_SHORTCUTS,
             f"line by line, with the raw events: {folder}/mttr.md and {folder}/mttr.html",
             *(f"{row.name}: {row.why.splitlines()[0]}" for row in failed),
@@ -352,26 +359,26 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
     )
     groups = by_case_and_contender(rows)
     for title, contenders in groups.items():
-        for name, its_rows in contenders.items():
+        for name, contender_rows in contenders.items():
             label = f"{name}, {title}" if len(groups) > 1 or arguments.sizes else name
-            if metrics := figures(its_rows):
+            if metrics := figures(contender_rows):
                 result.contenders[label] = metrics
-            baseline = beside if (beside := CONTENDERS[name].beside) in contenders else ELASWAVE
+            baseline = beside if (beside := CONTENDERS[name].baseline) in contenders else ELASWAVE
             if name == baseline or baseline not in contenders:
                 continue
             for metric in ("mttr_s", "stall_s"):
-                if pairs := _ratios(its_rows, contenders[baseline], metric):
+                if pairs := _ratios(contender_rows, contenders[baseline], metric):
                     result.ratios[f"{label} / {baseline}, {metric}"] = spread(pairs)
         result.targets += _targets_by_size(title, contenders)
-    result.contenders |= summary({f"{workers} workers in miniature": parts for workers, parts in grown.items()})
+    result.contenders |= summary({f"{workers} workers in miniature": phases for workers, phases in growth.items()})
     result.targets += targets_of(result, min(arguments.workers))
     return result
 
 
-def _ratios(above: Sequence[Row], below: Sequence[Row], metric: str) -> list[float]:
+def _ratios(numerators: Sequence[Row], denominators: Sequence[Row], metric: str) -> list[float]:
     """Return a metric's ratios between two contenders' rows, by repetition; none if their numbers of rows differ."""
-    sides = [[getattr(row.outcome, metric, None) for row in side] for side in (above, below)]
-    return paired_ratios(*sides) if len(above) == len(below) else []
+    sides = [[getattr(row.outcome, metric, None) for row in side] for side in (numerators, denominators)]
+    return paired_ratios(*sides) if len(numerators) == len(denominators) else []
 
 
 def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iterator[Target]:
@@ -388,10 +395,10 @@ def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iter
             yield at_most(f"{name}, {case}: time lost, in healthy steps", spread(steps), SHARDED_STEPS_LOST)
 
 
-def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
+def _write(folder: Path, rows: Sequence[Row], growth: Growth) -> None:
     """Write the report to `folder` as Markdown and HTML, and the rows as JSON."""
     folder.mkdir(parents=True, exist_ok=True)
-    text = report(rows, grown, machine())
+    text = report(rows, growth, machine())
     (folder / "mttr.md").write_text(text)
     console = Console(record=True, file=io.StringIO(), width=PAGE_WIDTH)
     console.print(Markdown(text, hyperlinks=True))
@@ -399,26 +406,26 @@ def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
     (folder / "rows.json").write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
 
 
-def _rounds(
-    config: Config, arguments: argparse.Namespace, blow: FaultKind, workers: int, millions: float, folder: Path
+def _measure_case(
+    config: Config, arguments: argparse.Namespace, fault_kind: FaultKind, workers: int, millions: float, folder: Path
 ) -> Iterator[Row]:
     """Inject the fault into every contender in every repetition, in rotating order, and yield a row for each.
 
     `millions` is the model's size in parameters, or 0 for the config's own model. Events are kept below `folder`.
     """
     names = arguments.contenders
-    case = case_name(blow, workers, millions)
+    case = case_name(fault_kind, workers, millions)
     config = sizes.sized(config, millions, workers, arguments.batches) if millions else config
     too_large = sizes.lack_of_memory(millions, workers)
     size = f"-{sizes.label(millions)}" if millions else ""
     for repetition in range(arguments.repetitions):
         first = repetition % len(names)
         for name in names[first:] + names[:first]:
-            raw = folder / "raw" / f"{name.replace(' ', '-')}-{blow}-{workers}{size}-{repetition}"
-            PROGRESS.tell(f"{case}, repetition {repetition + 1} of {arguments.repetitions}: {name}")
+            events_folder = folder / "raw" / f"{name.replace(' ', '-')}-{fault_kind}-{workers}{size}-{repetition}"
+            PROGRESS.report(f"{case}, repetition {repetition + 1} of {arguments.repetitions}: {name}")
             contender = CONTENDERS[name]
             outcome = limit_s = None
-            why_impossible = contender.cannot.get(blow, too_large)
+            why_impossible = contender.unsupported.get(fault_kind, too_large)
             why = why_impossible
             if not why_impossible:
                 try:
@@ -427,22 +434,30 @@ def _rounds(
                         steps = max(job.fewest_warm_steps, round(WARM_MILLIONS / millions))
                         job.warm_steps = min(job.warm_steps, steps)
                         limit_s = sizes.copy_s(round(contender.state_bytes(workers) * sizes.parameters(config)))
-                    outcome = once(job, workers, blow, repetition, raw)
+                    outcome = measure_recovery(job, workers, fault_kind, repetition, events_folder)
                 except BenchError as error:
                     why = str(error)
-            row = {"contender": name, "blow": blow, "workers": workers, "repetition": repetition, "millions": millions}
-            events = "" if why_impossible else str(raw.relative_to(folder))
+            row = {
+                "contender": name,
+                "blow": fault_kind,
+                "workers": workers,
+                "repetition": repetition,
+                "millions": millions,
+            }
+            events = "" if why_impossible else str(events_folder.relative_to(folder))
             yield Row(**row, raw=events, outcome=outcome, why=why, limit_s=limit_s)
 
 
-def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> RecoveryCost:
-    """Start the job, inject a fault of the kind `blow` in the middle of a step, and return the recovery's cost.
+def measure_recovery(
+    job: LoggedJob, workers: int, fault_kind: FaultKind, repetition: int, events_folder: Path
+) -> RecoveryCost:
+    """Start the job, inject a fault of the kind `fault_kind` in the middle of a step, and return the recovery's cost.
 
-    `repetition` chooses the victim and the instant. The job's events are copied to the folder `raw`. Raises BenchError
+    `repetition` chooses the victim and the instant. The job's events are copied to the folder `events_folder`. Raises BenchError
     if the job doesn't recover.
     """
 
-    def under_way() -> dict[int, int] | None:
+    def warmed_up_pids() -> dict[int, int] | None:
         """Return each slot's pid once all workers have warmed up and the job is ready for a fault; else None."""
         commits = job.commits()
         counts = [sum(commit.slot == slot for commit in commits) for slot in range(workers)]
@@ -450,29 +465,31 @@ def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Pa
         return {commit.slot: commit.pid for commit in commits} if ready else None
 
     with Processes() as processes:
-        job.start(processes, blow)
-        pids = processes.wait(under_way, jobs.START_TIMEOUT_S, "warm-up")
+        job.start(processes, fault_kind)
+        pids = processes.wait(warmed_up_pids, jobs.START_TIMEOUT_S, "warm-up")
         for pid in pids.values():
             processes.watch(pid)
         step_s = jobs.healthy_step_s(job.commits(), time.time(), range(workers))
         time.sleep(random.Random(f"{SEED} {repetition}").random() * step_s)  # at any point of a step
-        struck = job.strike(processes, blow, {slot: pids[slot] for slot in jobs.victims(blow, workers, repetition)})
+        fault = job.inject(
+            processes, fault_kind, {slot: pids[slot] for slot in jobs.victims(fault_kind, workers, repetition)}
+        )
 
-        def look() -> RecoveryCost | None:
+        def poll_cost() -> RecoveryCost | None:
             """Return the recovery's cost, or None so far, and watch new workers, so that they are killed at the end."""
-            outcome = job.outcome(processes, struck)
+            outcome = job.recovery_cost(processes, fault)
             for commit in job.commits():
                 processes.watch(commit.pid)
             return outcome
 
         try:
-            return processes.wait(look, RECOVER_TIMEOUT_S, "recovery")
+            return processes.wait(poll_cost, RECOVER_TIMEOUT_S, "recovery")
         finally:
-            shutil.copytree(job.folder / EVENTS_FOLDER, raw)
-            (raw / "fault.json").write_text(json.dumps(asdict(struck)) + "\n")
+            shutil.copytree(job.folder / EVENTS_FOLDER, events_folder)
+            (events_folder / "fault.json").write_text(json.dumps(asdict(fault)) + "\n")
 
 
-def workload(path: str | None, workers: int = 4) -> Config:
+def workload_config(path: str | None, workers: int = 4) -> Config:
     """Return the config that all contenders train, which has no end of its own.
 
     By default every worker has at least one micro-batch.
@@ -490,7 +507,7 @@ def workload(path: str | None, workers: int = 4) -> Config:
 
 
 def prepare_arguments(arguments: argparse.Namespace) -> None:
-    """Check the arguments, and add the default `contenders` and the `workload`. Raises ConfigError."""
+    """Check the arguments, and add the default `contenders` and the `workload_config`. Raises ConfigError."""
     least = min(arguments.workers)
     if least < 2:
         raise ConfigError("--workers", least, "give at least 2: one is killed")
@@ -508,7 +525,7 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
     if arguments.folder and Path(arguments.folder).exists():
         raise ConfigError("--folder", arguments.folder, "exists; name a new one, so that events do not mix")
     arguments.contenders = list(arguments.contenders or (BY_SIZE if arguments.sizes else USUAL))
-    arguments.workload = workload(arguments.config, max(arguments.workers))
+    arguments.workload = workload_config(arguments.config, max(arguments.workers))
 
 
 def _check_installed(contenders: Sequence[str]) -> None:
@@ -527,14 +544,14 @@ def figures(rows: Sequence[Row]) -> Metrics:
     values["limit_s"] = [row.limit_s for row in rows if row.limit_s is not None]
     for phase in outcomes[0].phases_s:
         values[f"{phase}_s"] = [outcome.phases_s[phase] for outcome in outcomes]
-    return {metric: spread(each) for metric, each in values.items() if each}
+    return {metric: spread(samples) for metric, samples in values.items() if samples}
 
 
 def targets_of(result: Result, workers: int) -> Iterator[Target]:
     """Yield the targets for a kill among `workers` workers: limits on our times, and how much slower rivals must be."""
     # Contenders' names end with their case only if several cases, or model sizes, were measured.
-    several = f", {case_name(FaultKind.KILL, workers)}"
-    suffix = several if any(name.endswith(several) for name in result.contenders) else ""
+    case_suffix = f", {case_name(FaultKind.KILL, workers)}"
+    suffix = case_suffix if any(name.endswith(case_suffix) for name in result.contenders) else ""
     cost_s, back_s = (0.1, 0.2) if workers <= 4 else (0.3, 0.5)
     goals: list[tuple[str, str, str, float]] = []
     for name in (ELASWAVE, LOOP):
@@ -543,10 +560,10 @@ def targets_of(result: Result, workers: int) -> Iterator[Target]:
         goals.append((name, "first step of the standby", "back_s", 0.5 if name == LOOP else back_s))
     goals += [(SHARDED, "stall of the survivors", "stall_s", 0.3), (KEPT, "first new step", "mttr_s", 3.0)]
     goals.append((TRAINER, "first step of the standby", "back_s", 3.0))
-    for name, title, metric, most in goals:
+    for name, title, metric, limit_s in goals:
         if measured := result.contenders.get(name + suffix, {}).get(metric):
-            yield below(f"{name}: {title}, s", measured, most)
+            yield below(f"{name}: {title}, s", measured, limit_s)
     for name, contender in CONTENDERS.items():
-        ratio = f"{name}{suffix} / {contender.beside}, mttr_s"
-        if contender.times and ratio in result.ratios:
-            yield at_least(ratio, result.ratios[ratio], contender.times)
+        ratio = f"{name}{suffix} / {contender.baseline}, mttr_s"
+        if contender.min_slowdown and ratio in result.ratios:
+            yield at_least(ratio, result.ratios[ratio], contender.min_slowdown)

@@ -61,7 +61,7 @@ GOALS_ON_ONE_NODE = {Numerics.FAST: 1.02, Numerics.EXACT: 1.04}  # beside FSDP2 
 GOALS_ON_NODES = {Numerics.FAST: 1.04, Numerics.EXACT: 1.08}
 GOAL_OF_GROUPS = 1.10  # with model parallelism, at equal attention
 GOALS_UP_TO_WORKERS = 64
-WHOLE_PRICE = "whole price"
+TOTAL_OVERHEAD = "whole price"
 WITH_GOALS = EQUAL_ATTENTION, PCIE_4, SLOW_HOST = "equal attention", "and PCIe 4", "and a slow host"
 SHORT_BATCHES = Setup(model="7B", workers=8, batches=3, batch_size=1, sequence_length=4096, recompute=Recompute.NONE)
 STANDARD = (
@@ -138,20 +138,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--measure-agreement", action="store_true", help=about)
     for speed in ASSUMED:
         about = f"assumed: {speed.metadata['about']} (default {speed.default:g})".replace("%", "%%")
-        parser.add_argument(_option(speed.name), type=_speed, default=speed.default, metavar="X", help=about)
+        parser.add_argument(_option(speed.name), type=_parse_speed, default=speed.default, metavar="X", help=about)
 
 
 def _option(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def _speed(word: str) -> float:
+def _parse_speed(text: str) -> float:
     """Parse a speed or a time as `parse_amount` does, but also accept a small number such as 5e-6."""
     try:
-        value = float(word)
+        value = float(text)
     except ValueError:
-        return parse_amount(word)
-    return value if 0 < value < 1 else parse_amount(word)
+        return parse_amount(text)
+    return value if 0 < value < 1 else parse_amount(text)
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
@@ -179,13 +179,13 @@ def run(arguments: argparse.Namespace) -> Result:
         ratio_metric="agreement" if arguments.published else "step_ms",
         words={name: f"{name} (modelled)" for name in (*Numerics, "FSDP2", "DDP", "played")},
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     if arguments.published:
         _compare_with_published(result)
         return result
     for setup in setups:
-        PROGRESS.tell(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
-        add_played(result, setup, record(setup, conditions_of(speeds), [PLAIN, *arguments.numerics]))
+        PROGRESS.report(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
+        add_estimates(result, setup, record_and_play(setup, conditions_of(speeds), [PLAIN, *arguments.numerics]))
     assumed = " ".join(f"{_option(speed.name)} {getattr(speeds, speed.name):g}" for speed in ASSUMED)
     result.notes += [*METHOD, f"Assumed: {assumed}"]
     return result
@@ -250,7 +250,7 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
     """Return by name the variants of the speeds at which a recording is played back."""
     equal = speeds.with_equal_attention()
     return {
-        WHOLE_PRICE: speeds,
+        TOTAL_OVERHEAD: speeds,
         "with a mask": replace(speeds, has_mask=True),
         "FlashAttention-3": speeds.with_flash_attention_3(),
         EQUAL_ATTENTION: equal,
@@ -259,19 +259,21 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
     }
 
 
-def record(setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[str]) -> dict[str, dict[str, Played]]:
+def record_and_play(
+    setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[str]
+) -> dict[str, dict[str, Played]]:
     """Record a step of each contender, and return it played back in each condition.
 
     This runs in another process, as recording changes torch.
     """
-    order = {
+    request = {
         "setup": setup,
         "conditions": conditions,
         "contenders": contenders,
         "processes": min(PROCESSES_MAX, len(os.sched_getaffinity(0))),
     }
     output = run_python(
-        f"the recording of {_title(setup)}", ["-m", RECORDER, json.dumps(order, default=asdict)], TIMEOUT_S
+        f"the recording of {_title(setup)}", ["-m", RECORDER, json.dumps(request, default=asdict)], TIMEOUT_S
     )
     printed: Mapping[str, Any] = json.loads(output.splitlines()[-1])
     return {
@@ -295,27 +297,27 @@ def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
     return goals.get(Numerics(numerics))
 
 
-def add_played(result: Result, setup: Setup, played: Mapping[str, Mapping[str, Played]]) -> None:
-    """Add one setup's figures, ratios, targets and notes to the result. `played` is by contender and condition."""
+def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[str, Played]]) -> None:
+    """Add one setup's figures, ratios, targets and notes to the result. `estimates` is by contender and condition."""
     title = _title(setup)
     if is_beyond_limit(setup.workers, setup.per_node):
         result.notes.append(f"{title} is {BEYOND_LIMIT}: a real job would be refused")
     baseline = "FSDP2" if setup.is_sharded else "DDP"
-    for contender, steps in played.items():
+    for contender, steps in estimates.items():
         name = f"{title}: {baseline if contender == PLAIN else contender}"
-        result.contenders |= summary({name: _figures_of(steps[WHOLE_PRICE])})
-    plain = played[PLAIN]
-    for contender, steps in played.items():
+        result.contenders |= summary({name: _figures_of(steps[TOTAL_OVERHEAD])})
+    plain = estimates[PLAIN]
+    for contender, steps in estimates.items():
         if contender == PLAIN:
             continue
         ratios = {condition: step.step_s / plain[condition].step_s for condition, step in steps.items()}
         result.ratios_by_condition |= summary({f"{title}, times {baseline}: {contender}": ratios})
         name = f"{title}: {contender} / {baseline}"
-        result.ratios[name] = spread(ratios[WHOLE_PRICE])
-        if (goal := goal_of(setup, contender, plain[WHOLE_PRICE].step_s)) is not None:
+        result.ratios[name] = spread(ratios[TOTAL_OVERHEAD])
+        if (goal := goal_of(setup, contender, plain[TOTAL_OVERHEAD].step_s)) is not None:
             with_goal = [EQUAL_ATTENTION] if setup.is_model_parallel else WITH_GOALS
             result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in with_goal]
-        additions = _largest_additions(steps[WHOLE_PRICE], plain[WHOLE_PRICE])
+        additions = _largest_additions(steps[TOTAL_OVERHEAD], plain[TOTAL_OVERHEAD])
         result.notes.append(f"{title}, {contender}, beyond {baseline}, hidden or not: {additions}")
 
 
@@ -344,8 +346,8 @@ def _compare_with_published(result: Result) -> None:
     """Check the playback itself: add plain FSDP2's played tokens per second to `result`, beside torchtitan's."""
     result.config = {name: [asdict(setup), asdict(speeds)] for name, (setup, speeds, _) in PUBLISHED.items()}
     for name, (setup, speeds, published) in PUBLISHED.items():
-        PROGRESS.tell(f"recording {name}")
-        played = setup.tokens / record(setup, {name: speeds}, [PLAIN])[PLAIN][name].step_s
-        result.contenders |= summary({name: {"played_tokens_per_s": played, "published_tokens_per_s": published}})
-        result.ratios[f"{name}: played / published"] = spread(played / published)
+        PROGRESS.report(f"recording {name}")
+        tokens_per_s = setup.tokens / record_and_play(setup, {name: speeds}, [PLAIN])[PLAIN][name].step_s
+        result.contenders |= summary({name: {"played_tokens_per_s": tokens_per_s, "published_tokens_per_s": published}})
+        result.ratios[f"{name}: played / published"] = spread(tokens_per_s / published)
     result.notes += METHOD

@@ -32,15 +32,15 @@ from elaswave.lab.bench.harness.result import (
     spread,
     summary,
 )
-from elaswave.lab.bench.harness.round_robin import Contender, TurnTaker, take_turns
-from elaswave.lab.bench.harness.step_profiler import METER
+from elaswave.lab.bench.harness.round_robin import BenchTrainer, Contender, time_round_robin
+from elaswave.lab.bench.harness.step_profiler import PROFILER
 from elaswave.lab.bench.train import FOR_DEEPSPEED
 from elaswave.lab.bench.workloads import fine_tuning, trainers
 from elaswave.state.numerics.threads import flush
 
 EXACT = "elaswave exact"
 FAST = "elaswave fast"
-BARE = ", no copies"
+NO_SNAPSHOTS = ", no copies"
 DDP = "torch DDP"
 ZERO = "torch DDP + ZeRO optimizer"
 DEEPSPEED = "deepspeed ZeRO-1"
@@ -54,7 +54,7 @@ DDP_GOALS = {EXACT: 1.05, FAST: 0.97}
 contender's name."""
 LORA_MEMORY_GOAL = 1.3  # in peaks of plain FSDP2, snapshots included
 TUNED = "tuned "
-FORMERLY = "flushing "
+OLD_TUNED_PREFIX = "flushing "
 """The prefix for the name of a rival that has ElasWave's process settings (`TUNED`), and an older spelling that is
 still accepted."""
 KINDS: Mapping[str, tuple[str, Sequence[str]]] = {
@@ -71,7 +71,7 @@ CONTENDERS = tuple(
     dict.fromkeys(
         name
         for kind, ours in OURS.items()
-        for name in (*ours, *(mode + BARE for mode in ours if mode in (EXACT, FAST)), *RIVALS[kind])
+        for name in (*ours, *(mode + NO_SNAPSHOTS for mode in ours if mode in (EXACT, FAST)), *RIVALS[kind])
     )
 )
 USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS)]
@@ -116,14 +116,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--workers", type=int_at_least(2), default=2, help="processes of each contender, also stages (default 2)")
     add("--repetitions", type=int_at_least(1), default=15, help="blocks of every contender, in turns (default 15)")
     add("--steps", type=int_at_least(1), default=2, help="steps per block (default 2)")
-    add("--contenders", nargs="+", type=_named, choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
+    add("--contenders", nargs="+", type=_normalize_name, choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
     add("--parts", action="store_true", help="tell what the parts of a step take, of ElasWave and of DDP")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 6 layers of width 256)")
 
 
-def _named(contender: str) -> str:
-    """Return a contender's name from the command line, with the older prefix `FORMERLY` replaced by `TUNED`."""
-    return contender.replace(FORMERLY, TUNED, 1) if contender.startswith(FORMERLY) else contender
+def _normalize_name(contender: str) -> str:
+    """Return a contender's name from the command line, with the older prefix `OLD_TUNED_PREFIX` replaced by `TUNED`."""
+    return contender.replace(OLD_TUNED_PREFIX, TUNED, 1) if contender.startswith(OLD_TUNED_PREFIX) else contender
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
@@ -147,7 +147,7 @@ def run(arguments: argparse.Namespace) -> Result:
     size = {"workers": arguments.workers, "steps": arguments.steps}
     contenders = {name: contender(name, base, arguments.workers, in_parts=arguments.parts) for name in names}
     result = partial(_result, arguments, base, () if arguments.contenders else absent)
-    return result(take_turns(contenders, **size, repetitions=arguments.repetitions, result=result))
+    return result(time_round_robin(contenders, **size, repetitions=arguments.repetitions, make_result=result))
 
 
 def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], measured: Measured) -> Result:
@@ -170,7 +170,10 @@ def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], 
 
     def figures(is_shown: Callable[[str], bool]) -> dict[str, Metrics]:
         return summary(
-            {name: {key: each for key, each in of.items() if is_shown(key)} for name, of in measured.items()}
+            {
+                name: {key: values for key, values in by_metric.items() if is_shown(key)}
+                for name, by_metric in measured.items()
+            }
         )
 
     if arguments.parts:
@@ -198,65 +201,65 @@ def workload(path: str | None) -> Config:
 
 
 def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Contender:
-    """Build the named contender for `take_turns`. Raises ConfigError if the config cannot be trained in this way.
+    """Build the named contender for `time_round_robin`. Raises ConfigError if the config cannot be trained in this way.
 
     The name selects the trainer and the changes to the `base` config. `in_parts` also measures each part of a step.
     """
-    plain = name.removeprefix(TUNED)
+    untuned_name = name.removeprefix(TUNED)
     model = _model_of(name)
     is_ours = name.startswith((EXACT, FAST))
     values = base.model_dump(mode="json")
     values["training"]["numerics"] = "exact" if name.startswith(EXACT) else "fast"
-    if name.endswith(BARE):
+    if name.endswith(NO_SNAPSHOTS):
         values["snapshot"]["copies"] = 0
     if name.endswith(", stages"):
         values["parallelism"] |= {"stages": workers, "schedule": "1f1b"}
     config = from_mapping(values)
 
-    def start(worker: int) -> TurnTaker:
+    def start(worker: int) -> BenchTrainer:
         """Set up the process of worker number `worker`, and return its trainer, which has taken its first step."""
         if in_parts:
-            METER.begin()
-        if plain != name:  # a "tuned" rival flushes denormals and keeps freed memory, as ElasWave's workers do
+            PROFILER.begin()
+        if untuned_name != name:  # a "tuned" rival flushes denormals and keeps freed memory, as ElasWave's workers do
             flush(True)
             retain_freed_memory()
-        if plain in PACKAGES:
-            importlib.import_module(PACKAGES[plain])
+        if untuned_name in PACKAGES:
+            importlib.import_module(PACKAGES[untuned_name])
         if model in fine_tuning.MODELS:
             fine_tuning.import_libraries()
         idle_bytes = now_bytes()
         forget_peak()
         if is_ours and not model:
-            return _Watched(trainers.LayersTrainer(config), idle_bytes)
+            return _MeteredTrainer(trainers.PipelineTrainer(config), idle_bytes)
         if is_ours:
-            return _Watched(trainers.Steps(trainers.elastic_loop(model, config, workers)), idle_bytes)
-        rival = partial(trainers.plain_loop, model) if model else TRAINERS[plain]
-        return _Watched(trainers.Steps(rival(base, worker, workers)), idle_bytes)
+            return _MeteredTrainer(trainers.GeneratorTrainer(trainers.elastic_loop(model, config, workers)), idle_bytes)
+        rival = partial(trainers.plain_loop, model) if model else TRAINERS[untuned_name]
+        return _MeteredTrainer(trainers.GeneratorTrainer(rival(base, worker, workers)), idle_bytes)
 
-    own_service = partial(trainers.node_service, f"overhead-{name}", config, workers)
-    return Contender(service=own_service if is_ours else partial(store, **FOR_DEEPSPEED), start=start)
+    elaswave_service = partial(trainers.node_service, f"overhead-{name}", config, workers)
+    return Contender(service=elaswave_service if is_ours else partial(store, **FOR_DEEPSPEED), start=start)
 
 
-class _Watched:
+class _MeteredTrainer:
     """A wrapper that runs a worker's first step, and adds peak memory, first loss and part costs to its figures."""
 
-    def __init__(self, trainer: TurnTaker, idle_bytes: int) -> None:
+    def __init__(self, trainer: BenchTrainer, idle_bytes: int) -> None:
         """Run the trainer's first step, and keep its loss. `idle_bytes` is the memory before the model, not counted."""
         trainer.steps(1)
         self._trainer = trainer
         self._idle_bytes = idle_bytes
-        self._done = 0
+        self._num_steps = 0
         self._first_loss = trainer.figures()["loss"]
-        METER.take(1)  # discards the first step's counts
+        PROFILER.take_counts(1)  # discards the first step's counts
 
     def steps(self, count: int) -> None:
-        METER.skip()  # the time since the last block was spent waiting for other contenders
-        self._done += count
+        PROFILER.skip()  # the time since the last block was spent waiting for other contenders
+        self._num_steps += count
         self._trainer.steps(count)
 
     def figures(self) -> dict[str, float | None]:
-        parts = METER.take(self._done)
-        self._done = 0
+        parts = PROFILER.take_counts(self._num_steps)
+        self._num_steps = 0
         others = {name: value for name, value in self._trainer.figures().items() if name != "loss"} | parts
         peak_mib = (peak_bytes() - self._idle_bytes) / 2**20
         return {"peak_mib": peak_mib, **others, "first_loss": self._first_loss}
@@ -276,23 +279,23 @@ def ratios_of(measured: Measured) -> dict[str, Spread]:
     ratios: dict[str, Spread] = {}
     pairs = [(ours, rival) for kind, rivals in RIVALS.items() for rival in rivals for ours in OURS[kind]]
     for ours, rival in ((ours, rival) for ours, rival in pairs if {ours, rival} <= measured.keys()):
-        for name, metric in ((ours, "step_ms"), (ours, "cpu_per_worker_ms"), (ours + BARE, "peak_mib")):
+        for name, metric in ((ours, "step_ms"), (ours, "cpu_per_worker_ms"), (ours + NO_SNAPSHOTS, "peak_mib")):
             if name in measured:
                 values = paired_ratios(measured[name][metric], measured[rival][metric])
                 ratios[f"{name} / {rival}, {metric}"] = spread(values)
         if _model_of(ours) in fine_tuning.MODELS:
             peaks = paired_ratios(measured[ours]["peak_mib"], measured[rival]["peak_mib"])
             ratios[f"{ours} / {rival}, peak_mib"] = spread(peaks)
-        more = measured[ours].get("snapshots_mib") or measured[ours]["sums_mib"]
-        allowed = [peak + kept for peak, kept in zip(measured[rival]["peak_mib"], more, strict=True)]
-        ratios[memory_name(ours, rival)] = spread(paired_ratios(measured[ours]["peak_mib"], allowed))
+        extra_mib = measured[ours].get("snapshots_mib") or measured[ours]["sums_mib"]
+        allowed_mib = [peak + extra for peak, extra in zip(measured[rival]["peak_mib"], extra_mib, strict=True)]
+        ratios[memory_ratio_name(ours, rival)] = spread(paired_ratios(measured[ours]["peak_mib"], allowed_mib))
     return ratios
 
 
-def memory_name(ours: str, rival: str) -> str:
+def memory_ratio_name(ours: str, rival: str) -> str:
     """Return the name of the ratio of our peak memory to the rival's plus our snapshots or exact sums."""
-    more = "snapshots" if _model_of(ours) in ("", *trainers.SHARDED_MODELS) else "exact sums"
-    return f"{ours} / ({rival} + {more}), peak_mib"
+    extra = "snapshots" if _model_of(ours) in ("", *trainers.SHARDED_MODELS) else "exact sums"
+    return f"{ours} / ({rival} + {extra}), peak_mib"
 
 
 def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]:
@@ -307,12 +310,12 @@ def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]
             fastest = best(measured, present, "step_ms")
             exactness = EXACT if ours.startswith(EXACT) else FAST
             goals = {fastest: GOALS} | {name: DDP_GOALS for name in present if name in PLAIN_DDP}
-            for rival, most in goals.items():
+            for rival, limits in goals.items():
                 ratio = f"{ours} / {rival}, step_ms"
-                targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], most[exactness]))
+                targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], limits[exactness]))
             smallest = best(measured, present, "peak_mib")
             has_adapters = _model_of(ours) == fine_tuning.LORA
-            ratio = f"{ours} / {smallest}, peak_mib" if has_adapters else memory_name(ours, smallest)
+            ratio = f"{ours} / {smallest}, peak_mib" if has_adapters else memory_ratio_name(ours, smallest)
             targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], LORA_MEMORY_GOAL if has_adapters else 1.0))
     return targets
 

@@ -20,7 +20,7 @@ from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import throughput, train
 from elaswave.lab.bench.harness.result import PROGRESS, STOPPED, Result, Spread, Target, at_least
 from elaswave.lab.bench.parts import paper_claims, paper_page
-from elaswave.lab.bench.parts.paper_claims import Stored
+from elaswave.lab.bench.parts.paper_claims import StoredResult
 from elaswave.launch import bootstrap
 from elaswave.run import run_folder
 
@@ -54,11 +54,11 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def _part_duration_s(part: str) -> float:
     """Return the seconds that a part's bench expects to take with the part's options."""
-    name, *words = shlex.split(PARTS[part])
+    name, *args = shlex.split(PARTS[part])
     bench = importlib.import_module(f"{__package__}.{name}")
     parser = argparse.ArgumentParser()
     bench.add_arguments(parser)
-    arguments = parser.parse_args(words)
+    arguments = parser.parse_args(args)
     if hasattr(bench, "prepare_arguments"):
         bench.prepare_arguments(arguments)
     return bench.duration_s(arguments)
@@ -85,9 +85,9 @@ def run(arguments: argparse.Namespace) -> Result:
     def write() -> Result:
         return _write(folder, failures, prints_table=not arguments.json)
 
-    PROGRESS.so_far = write
+    PROGRESS.partial_result = write
     for part in parts:
-        PROGRESS.tell(f"{part}: elaswave bench {PARTS[part]}")
+        PROGRESS.report(f"{part}: elaswave bench {PARTS[part]}")
         try:
             measure(part, folder)
         except BenchError as error:  # such as for a package that is missing; the other parts don't need it
@@ -117,23 +117,23 @@ def measure(part: str, folder: Path) -> None:
         raise BenchError(f"{part}: `elaswave bench {PARTS[part]}` ended with status {process.returncode}")
 
 
-def _read(path: Path) -> Stored:
+def _read(path: Path) -> StoredResult:
     """Load a result that a bench has printed with `--json`. Raises ConfigError if the file has none."""
     try:
         values = json.loads(path.read_text().strip().rpartition("\n")[2])
-        return Stored(
+        return StoredResult(
             bench=values["bench"],
             command=values["command"],
             config=values["config"],
             contenders={
-                name: {metric: Spread(**of) for metric, of in metrics.items()}
+                name: {metric: Spread(**fields) for metric, fields in metrics.items()}
                 for name, metrics in values["contenders"].items()
             },
-            ratios={name: Spread(**of) for name, of in values["ratio_spreads"].items()},
+            ratios={name: Spread(**fields) for name, fields in values["ratio_spreads"].items()},
             targets=[Target(**target) for target in values["targets"]],
             notes=values["notes"],
             machine=values["machine"],
-            words=throughput.words_of(values["config"]) if values["bench"] == "throughput" else {},
+            words=throughput.labels_of(values["config"]) if values["bench"] == "throughput" else {},
         )
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         why = f"{path.name} is not what `elaswave bench NAME --json` prints ({error!r}); remove it"

@@ -14,7 +14,16 @@ from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
 from elaswave.engines.pipeline.planner.plan import cut
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.lab.bench.harness.result import PROGRESS, Measured, Result, at_least, at_most, complete, spread, summary
+from elaswave.lab.bench.harness.result import (
+    PROGRESS,
+    Measured,
+    Result,
+    at_least,
+    at_most,
+    complete_repetitions,
+    spread,
+    summary,
+)
 from elaswave.lab.simulator import pipeline
 from elaswave.lab.simulator.workload import ClockOptions, bound, drop_replicas, fluid_cuts, loads_of, plan_at_scale
 
@@ -77,28 +86,30 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def run(arguments: argparse.Namespace) -> Result:
     """Measure how evenly each grid's plan shares the work, and time the planner's calls on all grids in turns."""
-    PROGRESS.tell("balance of the plans")
+    PROGRESS.report("balance of the plans")
     balances = {str(grid): balance(grid) for grid in GRIDS}
     calls = {str(grid): _calls(grid) for grid in GRIDS}
     times: dict[str, dict[str, list[float]]] = {name: {} for name in calls}
-    PROGRESS.so_far = partial(_result, arguments, balances, times)
+    PROGRESS.partial_result = partial(_result, arguments, balances, times)
     for repetition in range(-1, arguments.repetitions):  # the first one is not counted: modules and caches are cold
-        PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
-        for name, what, call in [(name, what, call) for name, each in calls.items() for what, call in each.items()]:
+        PROGRESS.report(f"repetition {repetition + 1} of {arguments.repetitions}")
+        for name, call_name, call in [
+            (name, call_name, call) for name, grid_calls in calls.items() for call_name, call in grid_calls.items()
+        ]:
             start = time.perf_counter()
             cpu_s = time.process_time()
             call()
             wall_s = time.perf_counter() - start
             cpu_s = time.process_time() - cpu_s
             if repetition >= 0:
-                times[name].setdefault(f"{what}_ms", []).append(1e3 * wall_s)
-                times[name].setdefault(f"{what}_cpu_ms", []).append(1e3 * cpu_s)
+                times[name].setdefault(f"{call_name}_ms", []).append(1e3 * wall_s)
+                times[name].setdefault(f"{call_name}_cpu_ms", []).append(1e3 * cpu_s)
     return _result(arguments, balances, times)
 
 
 def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, float]], measured: Measured) -> Result:
     """Build the bench's result from the planner's `measured` times and each grid's `balances` by policy."""
-    contenders = summary(complete(measured))
+    contenders = summary(complete_repetitions(measured))
     targets = []
     for grid in GRIDS:
         shares = balances[str(grid)]
@@ -140,10 +151,14 @@ def balance(grid: PlannerCase) -> dict[str, float]:
     micro_batches = grid.num_micro_batches
     ideal = bound(profile.costs, int(alive.sum()), micro_batches)
     counts = np.array([alive[stage :: grid.stages].sum() for stage in range(grid.stages)], np.int64)
-    whole = plan_at_scale(alive, grid.stages, profile, micro_batches, use_fluid=False)
-    fluid = loads_of(fluid_cuts(profile.costs, counts.tolist(), micro_batches), profile.costs, counts)
-    dropped = drop_replicas(alive, grid.stages, profile.costs, micro_batches)
-    return {WHOLE: ideal / float(whole.loads.max()), FLUID: ideal / float(fluid.max()), DROP: ideal / dropped}
+    whole_layer_plan = plan_at_scale(alive, grid.stages, profile, micro_batches, use_fluid=False)
+    fluid_loads = loads_of(fluid_cuts(profile.costs, counts.tolist(), micro_batches), profile.costs, counts)
+    load_with_dropped_replicas = drop_replicas(alive, grid.stages, profile.costs, micro_batches)
+    return {
+        WHOLE: ideal / float(whole_layer_plan.loads.max()),
+        FLUID: ideal / float(fluid_loads.max()),
+        DROP: ideal / load_with_dropped_replicas,
+    }
 
 
 def _calls(grid: PlannerCase) -> dict[str, Callable[[], object]]:
@@ -162,6 +177,8 @@ def _calls(grid: PlannerCase) -> dict[str, Callable[[], object]]:
     if grid.ranks <= OBJECTS_MAX:
         replicas = grid.ranks // grid.stages
         dead = np.flatnonzero(~alive).tolist()
-        full = pipeline.Grid(replicas=replicas, stages=grid.stages, layers=grid.layers, micro_batches=micro_batches)
-        calls["make_plan"] = partial(make_plan, full.config(Schedule.SPLIT), None, full.view(dead), profile)
+        full_grid = pipeline.Grid(
+            replicas=replicas, stages=grid.stages, layers=grid.layers, micro_batches=micro_batches
+        )
+        calls["make_plan"] = partial(make_plan, full_grid.config(Schedule.SPLIT), None, full_grid.view(dead), profile)
     return calls

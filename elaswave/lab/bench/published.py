@@ -12,7 +12,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.pipeline.planner.scheduler import POLICIES
 from elaswave.lab.bench.harness.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, HOUR_S, Cluster, failures
-from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, live
+from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, simulate_policies
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput
 from elaswave.lab.simulator.workload import SimulatedWork
 
@@ -64,27 +64,29 @@ def recycle_over_oobleck() -> float:
         (Grid(replicas=8, stages=4, layers=26, micro_batches=128), (5, 14)),
     )
     rates = [compare(grid, lost, Schedule.ONE_F_ONE_B) for grid, lost in grids]
-    return max(each["recycle"].throughput / each["oobleck"].throughput for each in rates)
+    return max(by_policy["recycle"].throughput / by_policy["oobleck"].throughput for by_policy in rates)
 
 
-def _account(policy: str, grid: Grid, cluster: Cluster, hours: float, **costs: Any) -> Account:
+def _simulate(policy: str, grid: Grid, cluster: Cluster, hours: float, **costs: Any) -> Account:
     """Simulate a job under 1F1B for so many hours. `costs` replace fields of the recovery policy's `PolicyCosts`."""
     work = SimulatedWork(
         profile=grid.profile(), stages=grid.stages, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B
     )
-    drawn = failures(cluster, hours, np.random.default_rng(0))
+    drawn_failures = failures(cluster, hours, np.random.default_rng(0))
     costs_by_policy = {policy: replace(COSTS[policy], **costs)}
-    return live(cluster, SimulatedJob(work=work, step_s=STEP_S), drawn, hours, Timeouts(), costs_by_policy)[policy]
+    return simulate_policies(
+        cluster, SimulatedJob(work=work, step_s=STEP_S), drawn_failures, hours, Timeouts(), costs_by_policy
+    )[policy]
 
 
-def committed(mtbf_s: float, hours: float = 4.0) -> float:
+def committed_share(mtbf_s: float, hours: float = 4.0) -> float:
     """Simulate torchft with 30 replicas of 10 devices, and return the share of its steps that no failure spoils.
 
     `mtbf_s` is the mean time between failures in the whole job.
     """
     grid = Grid(replicas=30, stages=10, layers=10, micro_batches=30 * 8)
     cluster = Cluster(ranks=300, per_node=10, mtbf_h=300 * mtbf_s / HOUR_S, hang_share=0.0, repair_h=30 / HOUR_S)
-    account = _account("torchft", grid, cluster, hours, change_s=0.0, join_s=0.0)
+    account = _simulate("torchft", grid, cluster, hours, change_s=0.0, join_s=0.0)
     steps = (hours * HOUR_S - account.stopped_s) / STEP_S
     return max(0.0, 1 - account.losses / steps)
 
@@ -98,7 +100,7 @@ def effective_time(policy: str, devices: int, days: float, **costs: Any) -> floa
     hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)
     cluster = Cluster(ranks=workers, per_node=1, mtbf_h=LLAMA_MTBF_H / TENSOR_PARALLEL, hang_share=0.0, repair_h=1.0)
-    account = _account(policy, grid, cluster, hours, **costs)
+    account = _simulate(policy, grid, cluster, hours, **costs)
     running_share = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
     computed_s = account.done_s + account.again_s
     return running_share * account.done_s / computed_s if computed_s else 0.0
@@ -178,7 +180,7 @@ FIGURES = (
         figure=0.823,
         source=TORCHFT,
         setup="30 replicas of 10 devices. Assumed: steps of 10 s, 30 s until a replica is back",
-        simulate=lambda: committed(60.0),
+        simulate=lambda: committed_share(60.0),
         why="the length of a step is assumed; a replica that comes back spoils no step here",
     ),
     Published(
@@ -186,7 +188,7 @@ FIGURES = (
         figure=0.302,
         source=TORCHFT,
         setup="as above",
-        simulate=lambda: committed(15.0),
+        simulate=lambda: committed_share(15.0),
         why="as above; several failures in a step spoil it once, but are counted one by one here",
     ),
 )
@@ -203,9 +205,9 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def run(arguments: argparse.Namespace) -> Result:
     result = Result(bench="published", config={}, ratio_metric="agreement")
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     for published in FIGURES:
-        PROGRESS.tell(published.name)
+        PROGRESS.report(published.name)
         simulated = published.simulate()
         result.config[published.name] = {"source": published.source, "setup": published.setup}
         result.contenders[published.name] = {"published": spread(published.figure), "simulated": spread(simulated)}

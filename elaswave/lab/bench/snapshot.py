@@ -11,9 +11,9 @@ from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.engines.selection import layers_of
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.harness.result import Measured, Result, at_most, paired_ratios, spread, summary
-from elaswave.lab.bench.harness.round_robin import Contender, take_turns
+from elaswave.lab.bench.harness.round_robin import Contender, time_round_robin
 from elaswave.lab.bench.workloads import sizes
-from elaswave.lab.bench.workloads.trainers import LayersTrainer, node_service
+from elaswave.lab.bench.workloads.trainers import PipelineTrainer, node_service
 
 NONE = "no copies"
 DEFAULT = "state, 2 copies"
@@ -54,18 +54,18 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _measure(
-    arguments: argparse.Namespace, configs: Mapping[str, Config], result: Callable[[Measured], Result]
+    arguments: argparse.Namespace, configs: Mapping[str, Config], make_result: Callable[[Measured], Result]
 ) -> Measured:
-    """Time a job for each config in turns. `result` builds the figures so far if the bench is stopped early."""
+    """Time a job for each config in turns. `make_result` builds the figures so far if the bench is stopped early."""
     jobs = {
         name: Contender(
             service=partial(node_service, f"snapshot-{name}", config, arguments.workers),
-            start=lambda worker, config=config: Sender(config),
+            start=lambda worker, config=config: SnapshotTrainer(config),
         )
         for name, config in configs.items()
     }
     size = {"workers": arguments.workers, "steps": arguments.steps, "repetitions": arguments.repetitions}
-    return take_turns(jobs, **size, result=result)
+    return time_round_robin(jobs, **size, make_result=make_result)
 
 
 def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
@@ -123,7 +123,7 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
     )
 
 
-class Sender(LayersTrainer):
+class SnapshotTrainer(PipelineTrainer):
     def figures(self) -> dict[str, float | None]:
         """Return the MiB that this worker sends to its neighbours per step for snapshots, computed from its shard."""
         shards = layers_of(self.job).shards

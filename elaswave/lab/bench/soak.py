@@ -24,9 +24,9 @@ from elaswave.errors import ConfigError
 from elaswave.faults.checker import digests
 from elaswave.lab.bench import train
 from elaswave.lab.bench.harness.jobs import Processes, rendezvous, torchrun_arguments
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import PROGRESS, Result, at_least, at_most, summary
-from elaswave.lab.bench.parts.soak_leaks import Sample, growth, sample_process
+from elaswave.lab.bench.parts.soak_leaks import Sample, resource_growth, sample_process
 from elaswave.launch import launch_settings
 from elaswave.reports.history import build_history
 from elaswave.reports.recoveries import MeasuredRecovery, recoveries
@@ -41,9 +41,9 @@ WORKERS = 4
 STEPS = 10_000_000
 LEASE_S = 2.0
 RECOVERY_S = 0.2  # about what one takes; in this time a second worker may be lost
-LAST_ACT = 0.1  # in this last part of the time nobody is spared
-PATIENCE_S = 240.0  # for anything that a job of this size does, on a machine that others use, too
-ALIVE_AGAIN = 2  # steps that every member must have committed before the next fault: then all copies are whole
+FINAL_SHARE = 0.1  # in this last part of the time nobody is spared
+TIMEOUT_S = 240.0  # for anything that a job of this size does, on a machine that others use, too
+RECOVERED_STEPS = 2  # steps that every member must have committed before the next fault: then all copies are whole
 SAMPLE_S = 2.0
 WARM_UP_RECOVERIES = 60
 """Recoveries after which a process has met every size of buffer that it needs, and the interpreter's own caches, which
@@ -53,14 +53,14 @@ KIB_PER_RECOVERY = 4.0
 REFERENCE_TIMEOUT_S = 600.0
 
 
-AGAIN = "kill again"
+KILL_AGAIN = "kill again"
 FREEZE = "freeze"
 LEAVE = "leave"
 PAUSE = "pause node"
 FAULT_KINDS = {
     "kill": (50, 1, signal.SIGKILL),
     "kill two": (15, 2, signal.SIGKILL),  # at once
-    AGAIN: (15, 2, signal.SIGKILL),  # the second one in the recovery from the first
+    KILL_AGAIN: (15, 2, signal.SIGKILL),  # the second one in the recovery from the first
     "stop": (6, 1, signal.SIGSTOP),  # for good
     "hang": (2, 1, signal.SIGUSR2),  # its main thread hangs, its heartbeats go on
     FREEZE: (8, 1, signal.SIGSTOP),  # and SIGCONT before anybody may take it for dead
@@ -89,18 +89,20 @@ def run(arguments: argparse.Namespace) -> Result:
     if arguments.minutes <= 0:
         raise ConfigError("--minutes", arguments.minutes, "give more than 0")
     folder = run_folder.create(Path(arguments.runs), "soak", option="--runs")
-    words, variables = _program("Sleepy", STEPS, folder, sharded=arguments.sharded)
+    args, variables = _program("Sleepy", STEPS, folder, sharded=arguments.sharded)
     counts = dict.fromkeys(FAULT_KINDS, 0)
-    with Processes() as started:
-        job = SoakJob(folder, started, words, variables)
-        PROGRESS.so_far = lambda: _result(arguments, job, 0, counts, job.left(), job.mismatches)
-        PROGRESS.tell("starting the job")
+    with Processes() as job_processes:
+        job = SoakJob(folder, job_processes, args, variables)
+        PROGRESS.partial_result = lambda: _result(
+            arguments, job, 0, counts, job.num_leftover_processes(), job.mismatches
+        )
+        PROGRESS.report("starting the job")
         job.start()
-        spared = _soak(job, arguments, random.Random(arguments.seed), counts)
-        left = job.stop()
-    PROGRESS.tell(f"{max(job.digests)} steps again, by one worker that nobody harms")
-    wrong = job.mismatches | _compare(folder, job.digests, sharded=arguments.sharded)
-    return _result(arguments, job, spared, counts, left, wrong)
+        spared_pid = _inject_faults(job, arguments, random.Random(arguments.seed), counts)
+        num_leftover = job.stop()
+    PROGRESS.report(f"{max(job.digests)} steps again, by one worker that nobody harms")
+    wrong_steps = job.mismatches | _steps_differing_from_reference(folder, job.digests, sharded=arguments.sharded)
+    return _result(arguments, job, spared_pid, counts, num_leftover, wrong_steps)
 
 
 def _program(model: str, steps: int, folder: Path, *, sharded: bool) -> tuple[tuple[str, ...], dict[str, str]]:
@@ -120,61 +122,63 @@ _ELASTICITY = {"hang_s": 2, "hang_factor": 4, "collective_timeout_s": 40, "wait_
 _ELASTICITY |= {"heartbeat_s": 0.1, "suspicion_s": LEASE_S}
 
 
-def _soak(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, counts: dict[str, int]) -> int:
+def _inject_faults(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, counts: dict[str, int]) -> int:
     """Inject faults until the time is up, count them in `counts`, and return the pid of the worker that was spared."""
     seconds = 60 * arguments.minutes
-    spared = job.members[max(job.members)]
+    spared_pid = job.members[max(job.members)]
     deadline = Deadline(seconds)
     while not deadline.passed():
         pause = Deadline(arguments.every)
-        spares_nobody = deadline.left_s() < LAST_ACT * seconds
-        spared_node = job.node_of(spared)
-        ranks = sorted(rank for rank, pid in job.members.items() if spares_nobody or pid != spared)
+        spares_nobody = deadline.left_s() < FINAL_SHARE * seconds
+        spared_node = job.node_of(spared_pid)
+        ranks = sorted(rank for rank, pid in job.members.items() if spares_nobody or pid != spared_pid)
         kind = rng.choices(list(FAULT_KINDS), [weight for weight, _, _ in FAULT_KINDS.values()])[0]
         victims = rng.sample(ranks, FAULT_KINDS[kind][1])  # as many as this kind hits; none for a node's fault
-        job.strike(kind, victims, rng.choice([node for node in job.nodes if spares_nobody or node != spared_node]), rng)
+        job.inject(kind, victims, rng.choice([node for node in job.nodes if spares_nobody or node != spared_node]), rng)
         counts[kind] += 1
-        PROGRESS.tell(
+        PROGRESS.report(
             f"{sum(counts.values())} faults, {job.recoveries} recoveries; {deadline.left_s() / 60:.0f} min left"
         )
-        job.until(pause.passed, "the next fault is due")
-    return spared
+        job.wait_until(pause.passed, "the next fault is due")
+    return spared_pid
 
 
-def _compare(folder: Path, wounded: Mapping[int, str], *, sharded: bool) -> set[int]:
-    """Repeat the training on one worker without faults, and return the steps whose digests in `wounded` differ."""
-    last = max(wounded)
-    words, variables = _program("Awake", last, folder / "unharmed", sharded=sharded)
-    alone = partial(MiniJob, config="", workers=1, script=("-m", *words), variables=variables)
-    with closing(Starter()) as starter, alone(starter, folder / "unharmed") as job:
+def _steps_differing_from_reference(folder: Path, faulty_digests: Mapping[int, str], *, sharded: bool) -> set[int]:
+    """Repeat the training on one worker without faults, and return the steps whose digests in `faulty_digests` differ."""
+    last = max(faulty_digests)
+    args, variables = _program("Awake", last, folder / "unharmed", sharded=sharded)
+    reference_job = partial(LocalJob, config="", workers=1, script=("-m", *args), variables=variables)
+    with closing(Starter()) as starter, reference_job(starter, folder / "unharmed") as job:
         job.wait(REFERENCE_TIMEOUT_S)
         expected = digests(job.folder)
-    return {step for step in range(1, last + 1) if wounded.get(step) != expected[step]}
+    return {step for step in range(1, last + 1) if faulty_digests.get(step) != expected[step]}
 
 
 class SoakJob:
     """A job on nodes of equally many workers, in which every failed worker or node is replaced.
 
-    `words`: module and arguments that each worker runs, with these `variables`.
+    `args`: module and arguments that each worker runs, with these `variables`.
     `mismatches`: steps that two workers have told different digests of. `events`: all but those of the parts of steps.
     """
 
-    def __init__(self, folder: Path, started: Processes, words: Sequence[str], variables: Mapping[str, str]) -> None:
-        """Prepare the job without starting it. `folder` is its run folder, and `started` will own its processes."""
-        self._words = words
+    def __init__(
+        self, folder: Path, job_processes: Processes, args: Sequence[str], variables: Mapping[str, str]
+    ) -> None:
+        """Prepare the job without starting it. `folder` is its run folder, and `job_processes` will own its processes."""
+        self._args = args
         self._variables = variables
         self.folder = folder
-        self._started = started
+        self._processes = job_processes
         self._port = launch_settings.free_port()
-        self.node_of = started.starter_of
+        self.node_of = job_processes.parent_name
         self.nodes: list[str] = []
         self._numbers = iter(range(10**6))
-        self._follower = Follower(folder)
+        self._event_reader = Follower(folder)
         self._state = RunState()
         self._recorder = Recorder((JsonlSink(folder, node_id="soak"),), {"pid": os.getpid()})
         self._commits: dict[int, list[float]] = {}  # the times of each worker's commits, by pid
         self._view_t = self._sample_at = 0.0  # wall times of the last view and of the next sample
-        self._seen = set[int]()  # the pids of all workers that have been members
+        self._member_pids = set[int]()  # the pids of all workers that have been members
         self._epochs = set[int]()  # the view numbers of the recoveries
         self.digests: dict[int, str] = {}  # of the state, by step
         self.mismatches: set[int] = set()
@@ -193,12 +197,12 @@ class SoakJob:
     def start(self) -> None:
         for _ in range(NODES):
             self._start_node()
-        self._wait_until_whole(0.0)
+        self._wait_until_recovered(0.0)
 
     def _start_node(self) -> None:
         """Start one more torchrun with its workers and a standby, which joins the job or helps to begin it."""
         name = f"node-{next(self._numbers)}"
-        more = rendezvous(self._port, self.folder.name, f"{1 if self.nodes else NODES}:1000")
+        node_options = rendezvous(self._port, self.folder.name, f"{1 if self.nodes else NODES}:1000")
         environment = {
             **self._variables,
             run_folder.RUN_FOLDER_VARIABLE: str(self.folder),
@@ -207,30 +211,30 @@ class SoakJob:
             launch_settings.GRACE_VARIABLE: "0.05",
             launch_settings.FOLLOWED_VARIABLE: "1",
         }
-        arguments = torchrun_arguments(WORKERS, *self._words, more=more)
-        self._started.start(name, "torch.distributed.run", arguments, environment)
+        arguments = torchrun_arguments(WORKERS, *self._args, node_options=node_options)
+        self._processes.start(name, "torch.distributed.run", arguments, environment)
         self.nodes.append(name)
 
     def stop(self) -> int:
         """End the job as planned; returns how many of its processes were left."""
         for node in self.nodes:
-            self._started.signal(node, signal.SIGTERM)
-        self.until(lambda: all(self._started.ended(node) is not None for node in self.nodes), "the job ends")
+            self._processes.signal(node, signal.SIGTERM)
+        self.wait_until(lambda: all(self._processes.ended(node) is not None for node in self.nodes), "the job ends")
         self._recorder.close()
-        return self.left()
+        return self.num_leftover_processes()
 
-    def left(self) -> int:
+    def num_leftover_processes(self) -> int:
         """Return how many processes that have been members are still there."""
-        return sum(processes.started_ticks(pid) > 0 for pid in self._seen)
+        return sum(processes.started_ticks(pid) > 0 for pid in self._member_pids)
 
-    def until(self, done: Callable[[], bool], kind: str) -> None:
+    def wait_until(self, done: Callable[[], bool], description: str) -> None:
         """Read events and sample the processes until `done` returns true. Raises BenchError if that takes too long.
 
-        `kind` says in that error what was waited for.
+        `description` says in that error what was waited for.
         """
 
-        def look() -> bool | None:
-            events = self._follower.poll()
+        def poll() -> bool | None:
+            events = self._event_reader.poll()
             self._state.observe_all(events)
             for event in events:
                 self._observe(event)
@@ -239,7 +243,7 @@ class SoakJob:
                 self._sample(now)
             return done() or None
 
-        self._started.wait(look, PATIENCE_S, f"{self.folder}: {kind}")
+        self._processes.wait(poll, TIMEOUT_S, f"{self.folder}: {description}")
 
     def _observe(self, event: Mapping[str, Any]) -> None:
         """Keep an event, and track members, recoveries, commits, and steps whose digests differ between workers."""
@@ -248,7 +252,7 @@ class SoakJob:
             return
         self.events.append(event)
         if kind == Kind.VIEW:
-            self._seen |= {pid for _, _, pid in event["members"]}
+            self._member_pids |= {pid for _, _, pid in event["members"]}
             self._view_t = event["t"]
         elif kind == Kind.RECOVERY:
             self._epochs.add(event["epoch"])
@@ -272,18 +276,20 @@ class SoakJob:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGRTMIN)
 
-    def _wait_until_whole(self, since: float) -> None:
+    def _wait_until_recovered(self, since: float) -> None:
         """Wait until all ranks have a worker, and each of these has committed steps since then."""
 
-        def whole() -> bool:
-            """Return whether all ranks have committed `ALIVE_AGAIN` steps since the fault and the last view."""
+        def has_recovered() -> bool:
+            """Return whether all ranks have committed `RECOVERED_STEPS` steps since the fault and the last view."""
             start = max(since, self._view_t)
-            last = [self._commits.get(pid, [])[-ALIVE_AGAIN:] for pid in self.members.values()]
-            return len(last) == NODES * WORKERS and all(len(ts) == ALIVE_AGAIN and ts[0] > start for ts in last)
+            last_commits = [self._commits.get(pid, [])[-RECOVERED_STEPS:] for pid in self.members.values()]
+            return len(last_commits) == NODES * WORKERS and all(
+                len(times) == RECOVERED_STEPS and times[0] > start for times in last_commits
+            )
 
-        self.until(whole, "all workers train")
+        self.wait_until(has_recovered, "all workers train")
 
-    def strike(self, kind: str, ranks: Sequence[int], node: str, rng: random.Random) -> None:
+    def inject(self, kind: str, ranks: Sequence[int], node: str, rng: random.Random) -> None:
         """Inject a fault into these ranks, or into `node` without any, and wait until all ranks train again."""
         since = SYSTEM.wall()
         members = self.members
@@ -295,7 +301,7 @@ class SoakJob:
                 step = max(self.digests, default=0) + 1
                 self._recorder.emit(FaultInjected, what=kind, target_rank=rank, target_pid=pid, step=step, phase=None)
         for number, pid in enumerate(victims.values() if ranks else ()):
-            if number and kind is AGAIN:
+            if number and kind is KILL_AGAIN:
                 time.sleep(RECOVERY_S * rng.random())
             with suppress(ProcessLookupError):
                 os.kill(pid, FAULT_KINDS[kind][2])  # this kind's signal
@@ -303,34 +309,39 @@ class SoakJob:
             time.sleep(0.3 * LEASE_S)
             os.kill(next(iter(victims.values())), signal.SIGCONT)
         elif ranks:
-            self.until(lambda: not {*victims.values()} & {*self.members.values()}, f"{kind} is noticed")
+            self.wait_until(lambda: not {*victims.values()} & {*self.members.values()}, f"{kind} is noticed")
         else:
-            self._replace(kind, node, {*victims.values()})
-        self._wait_until_whole(since)
+            self._fail_node(kind, node, {*victims.values()})
+        self._wait_until_recovered(since)
 
-    def _replace(self, kind: str, node: str, workers: set[int]) -> None:
+    def _fail_node(self, kind: str, node: str, workers: set[int]) -> None:
         """Signal a node's agent, wait until the others go on without it, and start a new node if it has ended."""
-        self._started.signal(node, FAULT_KINDS[kind][2])  # this kind's signal
-        self.until(lambda: not workers & {*self.members.values()}, f"{kind}: the others go on")
+        self._processes.signal(node, FAULT_KINDS[kind][2])  # this kind's signal
+        self.wait_until(lambda: not workers & {*self.members.values()}, f"{kind}: the others go on")
         if kind is PAUSE:  # the agent wakes up to find itself dropped from the job, and rejoins or ends
-            self._started.signal(node, signal.SIGCONT)
+            self._processes.signal(node, signal.SIGCONT)
 
-        def over() -> bool:
-            return self._started.ended(node) is not None or node in map(self.node_of, self.members.values())
+        def has_ended_or_rejoined() -> bool:
+            return self._processes.ended(node) is not None or node in map(self.node_of, self.members.values())
 
-        self.until(over, f"{kind}: the node ends or is back")
-        if self._started.ended(node) is not None:
+        self.wait_until(has_ended_or_rejoined, f"{kind}: the node ends or is back")
+        if self._processes.ended(node) is not None:
             self.nodes.remove(node)
             self._start_node()
 
 
 def _result(
-    arguments: argparse.Namespace, job: SoakJob, spared: int, counts: Mapping[str, int], left: int, wrong: set[int]
+    arguments: argparse.Namespace,
+    job: SoakJob,
+    spared_pid: int,
+    counts: Mapping[str, int],
+    num_leftover: int,
+    wrong_steps: set[int],
 ) -> Result:
     """Build the bench's result: recoveries by cause, throughput, leaks of the oldest processes, and the targets.
 
-    `spared` is the pid of the worker that faults avoided, `counts` has the faults by kind, `left` is the number of
-    processes left behind, and `wrong` has the steps whose digests differ.
+    `spared_pid` is the pid of the worker that faults avoided, `counts` has the faults by kind, `num_leftover` is the number of
+    processes left behind, and `wrong_steps` has the steps whose digests differ.
     """
     history = build_history(job.events)
     measured = recoveries(history)
@@ -344,26 +355,29 @@ def _result(
         "steps": len(job.digests),
         "steps_per_s": len(job.digests) / seconds,
         "healthy_steps_per_s": 1 / times[len(times) // 2],
-        "steps_that_differ": len(wrong),
-        "processes_left": left,
+        "steps_that_differ": len(wrong_steps),
+        "processes_left": num_leftover,
     }
     targets = [
         at_least("recoveries in one job", job.recoveries, RECOVERIES),
-        at_most("steps that are not those of one unharmed worker", len(wrong), 0),
+        at_most("steps that are not those of one unharmed worker", len(wrong_steps), 0),
         at_most("recoveries from losses without a fault", len(unplanned), 0),
-        at_most("processes left behind", left, 0),
+        at_most("processes left behind", num_leftover, 0),
     ]
     oldest: dict[str, dict[str, float]] = {}
-    for _, each in groupby(sorted(job.samples, key=itemgetter("pid")), itemgetter("pid")):
-        samples = list(each)
-        grown = growth(samples, WARM_UP_RECOVERIES)
+    for _, process_samples in groupby(sorted(job.samples, key=itemgetter("pid")), itemgetter("pid")):
+        samples = list(process_samples)
+        usage_growth = resource_growth(samples, WARM_UP_RECOVERIES)
         role = f"oldest {samples[0]['role']}"
-        if grown and grown["recoveries_lived_through"] >= oldest.get(role, grown)["recoveries_lived_through"]:
-            oldest[role] = grown
-    for name, of in oldest.items():
-        targets.append(at_most(f"{name}: memory per recovery, KiB", of["memory_per_recovery_kib"], KIB_PER_RECOVERY))
-        more = {kind: of[f"{kind}_last"] - of[f"{kind}_first"] for kind in ("files", "threads")}
-        targets += [at_most(f"{name}: more {kind} at the end", count, 0) for kind, count in more.items()]
+        if (
+            usage_growth
+            and usage_growth["recoveries_lived_through"] >= oldest.get(role, usage_growth)["recoveries_lived_through"]
+        ):
+            oldest[role] = usage_growth
+    for name, usage in oldest.items():
+        targets.append(at_most(f"{name}: memory per recovery, KiB", usage["memory_per_recovery_kib"], KIB_PER_RECOVERY))
+        increase = {kind: usage[f"{kind}_last"] - usage[f"{kind}_first"] for kind in ("files", "threads")}
+        targets += [at_most(f"{name}: more {kind} at the end", count, 0) for kind, count in increase.items()]
     return Result(
         bench="soak",
         config={
@@ -372,7 +386,7 @@ def _result(
             "nodes": NODES,
             "workers_per_node": WORKERS,
             "done": dict(counts),
-            "spared_pid": spared,
+            "spared_pid": spared_pid,
         },
         contenders=summary({"job": figures, **by_cause(measured), **oldest}),
         targets=targets,

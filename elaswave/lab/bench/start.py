@@ -8,7 +8,15 @@ from pathlib import Path
 
 from elaswave.cli.arguments import int_at_least
 from elaswave.lab.bench.harness.jobs import Processes
-from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, complete, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.result import (
+    PROGRESS,
+    Result,
+    at_most,
+    complete_repetitions,
+    paired_ratios,
+    spread,
+    summary,
+)
 from elaswave.launch.launch_settings import free_port
 
 DDP = "torchrun, DDP"
@@ -77,18 +85,18 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def run(arguments: argparse.Namespace) -> Result:
     measured: dict[str, dict[str, list[float]]] = {name: {"first_step_s": []} for name in commands(arguments.workers)}
-    PROGRESS.so_far = partial(_result, arguments, measured)
+    PROGRESS.partial_result = partial(_result, arguments, measured)
     for repetition in range(arguments.repetitions):
-        for name, (module, words) in commands(arguments.workers).items():
-            PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}: {name}")
-            measured[name]["first_step_s"].append(_first_step_s(module, words))
+        for name, (module, args) in commands(arguments.workers).items():
+            PROGRESS.report(f"repetition {repetition + 1} of {arguments.repetitions}: {name}")
+            measured[name]["first_step_s"].append(_first_step_s(module, args))
     return _result(arguments, measured)
 
 
 def _result(arguments: argparse.Namespace, measured: Mapping[str, Mapping[str, Sequence[float]]]) -> Result:
-    completed = complete(measured)
-    taken = {name: metrics["first_step_s"] for name, metrics in completed.items()}
-    ratios = {f"{name} / {DDP}": spread(paired_ratios(taken[name], taken[DDP])) for name in taken if name != DDP}
+    completed = complete_repetitions(measured)
+    times_s = {name: metrics["first_step_s"] for name, metrics in completed.items()}
+    ratios = {f"{name} / {DDP}": spread(paired_ratios(times_s[name], times_s[DDP])) for name in times_s if name != DDP}
     return Result(
         bench="start",
         ratio_metric="first_step_s",
@@ -101,28 +109,28 @@ def _result(arguments: argparse.Namespace, measured: Mapping[str, Mapping[str, S
 
 def commands(workers: int) -> Mapping[str, tuple[str, Sequence[str]]]:
     """Return each contender's module and arguments, without the path of the file that marks the first step's end."""
-    each = f"--nproc-per-node={workers}"
+    workers_option = f"--nproc-per-node={workers}"
     return {
-        DDP: (TORCHRUN, ["--standalone", each, "ddp.py"]),
+        DDP: (TORCHRUN, ["--standalone", workers_option, "ddp.py"]),
         "torchrun, elaswave": (
             TORCHRUN,
-            ["--rdzv-backend=elaswave", f"--rdzv-endpoint=127.0.0.1:{free_port()}", each, "loop.py"],
+            ["--rdzv-backend=elaswave", f"--rdzv-endpoint=127.0.0.1:{free_port()}", workers_option, "loop.py"],
         ),
         "elaswave run": ("elaswave.cli.main", ["run", "--workers", str(workers), "loop.py"]),
     }
 
 
-def _first_step_s(module: str, words: Sequence[str]) -> float:
+def _first_step_s(module: str, args: Sequence[str]) -> float:
     """Run `python -m module words` in a new folder, and return the seconds until the job has ended its first step."""
     with Processes() as processes:
-        stamp = processes.folder / "first-step"
+        time_file = processes.folder / "first-step"
         for name, text in SCRIPTS.items():
             (processes.folder / name).write_text(COMMON + text)
         began = time.time()
-        processes.start("job", module, [*words, str(stamp)], {"ELASWAVE_RUNS": str(processes.folder)})
-        return processes.wait(lambda: _read_time(stamp), TIMEOUT_S, "the first step") - began
+        processes.start("job", module, [*args, str(time_file)], {"ELASWAVE_RUNS": str(processes.folder)})
+        return processes.wait(lambda: _read_time(time_file), TIMEOUT_S, "the first step") - began
 
 
-def _read_time(stamp: Path) -> float | None:
-    text = stamp.read_text() if stamp.exists() else ""
+def _read_time(time_file: Path) -> float | None:
+    text = time_file.read_text() if time_file.exists() else ""
     return float(text) if text else None

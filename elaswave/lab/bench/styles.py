@@ -31,8 +31,8 @@ from elaswave.continual.tasks import scikit_learn
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual import Experiment
-from elaswave.lab.bench.continual_learning.perceptrons import descend
-from elaswave.lab.bench.harness.result import at_least, at_most, gathered, paired_ratios, summary
+from elaswave.lab.bench.continual_learning.perceptrons import optimizer_step
+from elaswave.lab.bench.harness.result import at_least, at_most, paired_ratios, summary, values_by_contender
 
 SIDE = 8
 PIXELS = 64
@@ -179,13 +179,13 @@ def make_world(seed: int, scale: Scale) -> World:
         torch.manual_seed(seed)
         encoders = SmallEncoders()
         source = SmallGenerator()
-        style_judge = _judge(4)
-        digit_judge = _judge(DIGITS)
-        critic = _judge(1, hidden=2)
+        style_judge = _perceptron(4)
+        digit_judge = _perceptron(DIGITS)
+        critic = _perceptron(1, hidden=2)
     pictures = Pictures()
     _train_encoders(encoders, pictures, scale.encoder_steps, generator)
     _train_gan(source, critic, pictures.styled[0], scale.generator_steps, generator)
-    _learn_to_judge(style_judge, digit_judge, pictures, scale.judge_steps, generator)
+    _train_classifiers(style_judge, digit_judge, pictures, scale.judge_steps, generator)
     for module in (encoders, source.mapping, style_judge, digit_judge):
         module.requires_grad_(False)
     return World(encoders=encoders, source=source, style_judge=style_judge, digit_judge=digit_judge)
@@ -194,8 +194,8 @@ def make_world(seed: int, scale: Scale) -> World:
 def save(world: World, wording: Wording, path: Path) -> None:
     """Write the encoders, the source generator and the styles' text embeddings to a file that `load` reads."""
     tensors = nn.ModuleDict({"encoders": world.encoders, "source": world.source}).state_dict()
-    of_wording = {"wording.before": wording.before, "wording.changes": wording.changes}
-    save_file({**tensors, **of_wording, "wording.loss": torch.tensor(wording.loss)}, path)
+    wording_tensors = {"wording.before": wording.before, "wording.changes": wording.changes}
+    save_file({**tensors, **wording_tensors, "wording.loss": torch.tensor(wording.loss)}, path)
 
 
 def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
@@ -224,14 +224,14 @@ def _train_encoders(encoders: SmallEncoders, pictures: Pictures, steps: int, gen
         images, style, digit = pictures.draw(128, 0.08, generator)
         # Some captions leave out the digit (40 %) or else the style (15 %); the index after the last means "any".
         masking = torch.rand((2, 128), generator=generator)
-        said_digit = torch.where(masking[0] < 0.4, DIGITS, digit)
-        said_style = torch.where((masking[1] < 0.15) & (said_digit < DIGITS), len(STYLES), style)
-        caption_ids = said_digit * (len(STYLES) + 1) + said_style
-        alike = (caption_ids[:, None] == caption_ids).float()
+        caption_digit = torch.where(masking[0] < 0.4, DIGITS, digit)
+        caption_style = torch.where((masking[1] < 0.15) & (caption_digit < DIGITS), len(STYLES), style)
+        caption_ids = caption_digit * (len(STYLES) + 1) + caption_style
+        same_caption = (caption_ids[:, None] == caption_ids).float()
         scaled = logit_scale.exp().clamp(max=60) * embed_images(encoders, images)
-        logits = scaled @ embed_texts(encoders, {"input_ids": torch.stack([said_style, said_digit], 1)}).T
-        targets = alike / alike.sum(1, keepdim=True)
-        descend(optimizer, -(targets * (logits.log_softmax(1) + logits.T.log_softmax(1))).sum(1).mean())
+        logits = scaled @ embed_texts(encoders, {"input_ids": torch.stack([caption_style, caption_digit], 1)}).T
+        targets = same_caption / same_caption.sum(1, keepdim=True)
+        optimizer_step(optimizer, -(targets * (logits.log_softmax(1) + logits.T.log_softmax(1))).sum(1).mean())
 
 
 def _train_gan(source: SmallGenerator, critic: nn.Module, real: Tensor, steps: int, generator: torch.Generator) -> None:
@@ -246,11 +246,11 @@ def _train_gan(source: SmallGenerator, critic: nn.Module, real: Tensor, steps: i
         real_logits = critic(real_batch)
         (gradient,) = torch.autograd.grad(real_logits.sum(), real_batch, create_graph=True)
         critic_loss = functional.softplus(-real_logits).mean() + functional.softplus(critic(generated)).mean()
-        descend(critic_optimizer, critic_loss + gradient.square().sum(1).mean())
-        descend(source_optimizer, functional.softplus(-critic(source(source.latents(64, generator)))).mean())
+        optimizer_step(critic_optimizer, critic_loss + gradient.square().sum(1).mean())
+        optimizer_step(source_optimizer, functional.softplus(-critic(source(source.latents(64, generator)))).mean())
 
 
-def _learn_to_judge(
+def _train_classifiers(
     style_judge: nn.Module, digit_judge: nn.Module, pictures: Pictures, steps: int, generator: torch.Generator
 ) -> None:
     """Train the two classifiers that rate generated images, one by their style and one by their digit."""
@@ -258,10 +258,10 @@ def _learn_to_judge(
     for _ in range(steps):
         images, style, digit = pictures.draw(256, 0.05, generator)
         style_loss = functional.cross_entropy(style_judge(images), style)
-        descend(optimizer, style_loss + functional.cross_entropy(digit_judge(images), digit))
+        optimizer_step(optimizer, style_loss + functional.cross_entropy(digit_judge(images), digit))
 
 
-def _judge(classes: int, hidden: int = 1) -> nn.Module:
+def _perceptron(classes: int, hidden: int = 1) -> nn.Module:
     """Build a perceptron from an image's pixels to `classes` logits, with `hidden` hidden layers."""
     slope = 0.2 if hidden > 1 else 0.0  # leaky in the GAN's deeper critic, a plain ReLU in the classifiers
     inner = [part for _ in range(hidden - 1) for part in (nn.Linear(128, 128), nn.LeakyReLU(slope))]
@@ -303,15 +303,15 @@ def run(
     wording = find_wording(world.encoders, f"{STYLES[0]} {ANY}", f"{STYLE} {ANY}", generator, count=VARIATIONS)
     if keep:
         save(world, wording, keep)
-    looks = {"source": look(world, world.source, STYLES[0])}
+    ratings = {"source": rate_images(world, world.source, STYLES[0])}
     for name, objective in OBJECTIVES.items():
         generator.manual_seed(seed)
-        looks[name] = look(world, adapt(world, wording, objective, steps, generator), STYLE)
-    return looks, wording.loss
+        ratings[name] = rate_images(world, adapt(world, wording, objective, steps, generator), STYLE)
+    return ratings, wording.loss
 
 
 @torch.no_grad()
-def look(world: World, generator: nn.Module, style: str) -> dict[str, float]:
+def rate_images(world: World, generator: nn.Module, style: str) -> dict[str, float]:
     """Rate a generator's images: the share in the wanted style, their diversity, and the entropy of their digits."""
     images = generator(world.source.latents(JUDGED, torch.Generator().manual_seed(9)))
     embedded = embed_images(world.encoders, images)
@@ -332,16 +332,16 @@ def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experi
     `keep` is a file for the first seed's world.
     """
     runs = [run(seed, scale, keep=None if number else keep) for number, seed in enumerate(seeds)]
-    looks = gathered([of for of, _ in runs])
-    ratios = paired_ratios(looks[FULL]["diversity"], looks[DIRECTION]["diversity"])
-    apart = max(abs(loss - least_variation_loss(VARIATIONS)) for _, loss in runs)
+    ratings = values_by_contender([seed_ratings for seed_ratings, _ in runs])
+    ratios = paired_ratios(ratings[FULL]["diversity"], ratings[DIRECTION]["diversity"])
+    gap_to_minimum = max(abs(loss - least_variation_loss(VARIATIONS)) for _, loss in runs)
     return Experiment(
         bench="generator",
         about="A generator of plain digits learns thick ones from words alone.",
-        contenders=summary({f"generator: {name}": figures for name, figures in looks.items()}),
+        contenders=summary({f"generator: {name}": figures for name, figures in ratings.items()}),
         targets=[
-            at_most("generator: loss of variations apart from its least", apart, 0.005),
-            at_least("generator: style success, mean", fmean(looks[FULL]["success"]), 0.95),
+            at_most("generator: loss of variations apart from its least", gap_to_minimum, 0.005),
+            at_least("generator: style success, mean", fmean(ratings[FULL]["success"]), 0.95),
             at_least("generator: diversity over that of the direction alone, mean", fmean(ratios), 1.2),
         ],
         notes=[

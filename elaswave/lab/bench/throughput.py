@@ -94,7 +94,7 @@ def run(arguments: argparse.Namespace) -> Result:
     return time_jobs(arguments.jobs, schedule) if arguments.jobs else simulate(arguments, schedule)
 
 
-def words_of(config: Mapping[str, Any]) -> dict[str, str]:
+def labels_of(config: Mapping[str, Any]) -> dict[str, str]:
     """Return the words by which each row of a result with this config says how it was taken, and whose code ran."""
     if "grids" in config:  # of real jobs, in which "torchft" is torchft itself
         return {
@@ -116,8 +116,8 @@ def lead_over(result: Result, rival: str) -> str:
     Raises LookupError if the result lacks a case, as the first one has the largest lead.
     """
     cases = result.config["cases"]
-    goes_on = [case for case in cases if result.contenders[f"{rival}, {case}"]["share_of_bound"].max > 0]
-    leads = sorted(result.ratios[f"{OURS} / {rival}, {case}"].median for case in goes_on)
+    surviving_cases = [case for case in cases if result.contenders[f"{rival}, {case}"]["share_of_bound"].max > 0]
+    leads = sorted(result.ratios[f"{OURS} / {rival}, {case}"].median for case in surviving_cases)
     return f"{leads[0]:.2f}x to {leads[-1]:.2f}x in {counted(len(leads), 'case')}"
 
 
@@ -137,7 +137,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
         bench="throughput",
         config=config,
         ratio_metric="throughput",
-        words=words_of(config),
+        words=labels_of(config),
         notes=[
             f"real jobs whose layers sleep: {1e3 * fixed_time_layers.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
             "share_of_bound: micro-batches per second over those of our healthy job without DVFS, per healthy worker",
@@ -148,7 +148,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
             "torchft: its own code; its global batch follows the number of workers",
         ],
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     with closing(Starter(fixed_time_layers.__name__, mttr_contenders.__name__)) as starter:
         for name in grids:
             grid = JOB_GRIDS[name]
@@ -185,7 +185,7 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             "emulated_update": MACHINE.update,
         },
         ratio_metric="throughput",
-        words=words_of({}),
+        words=labels_of({}),
         notes=[
             "simulated: our versions of the policies under a virtual clock; recoveries are not in it, see bench mttr",
             "share_of_bound: throughput over (N - k) / N of the full grid's under the same schedule; filled bubbles "
@@ -197,9 +197,9 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             f"{LARGE_RANKS} ranks and more: one draw. 0: the policy cannot continue, and has no ratio",
         ],
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     for case in CASES:
-        PROGRESS.tell(f"{case}: simulated")
+        PROGRESS.report(f"{case}: simulated")
         draws = range(1 if case.grid.ranks >= LARGE_RANKS else arguments.draws)
         outcomes = [compare(case.grid, lost_ranks(case, draw), schedule) for draw in draws]
         for name in outcomes[0]:
@@ -207,26 +207,26 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             shares["share_of_healthy"] = spread(by_policy[name].of_healthy for by_policy in outcomes)
             result.contenders[f"{name}, {case}"] = shares
         for rival in RIVALS:
-            if each := paired_ratios(
+            if ratios := paired_ratios(
                 *([by_policy[name].throughput for by_policy in outcomes] for name in (OURS, rival))
             ):
-                result.ratios[f"{OURS} / {rival}, {case}"] = spread(each)
+                result.ratios[f"{OURS} / {rival}, {case}"] = spread(ratios)
         result.targets += targets_of(case, result)
     for rival, title in TITLES.items():
         with suppress(LookupError):  # it goes on in no case
             result.notes.append(f"simulated throughput over {title}: {lead_over(result, rival)}")
     skipped = {"emulated": arguments.no_emulation, "paced": arguments.no_pacing}
-    for how, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
-        for case in () if skipped[how] else cases:
+    for mode, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
+        for case in () if skipped[mode] else cases:
             from elaswave.lab.bench.parts.throughput_emulated import emulate
 
-            PROGRESS.tell(f"{case}: {how}")
+            PROGRESS.report(f"{case}: {mode}")
             rows = emulate(case.grid, lost_ranks(case, 0), schedule, MACHINE, unit_s=unit_s)
             for name, row in rows.items():
                 figures = {"step": row.measured, "step_simulated": row.simulated}
                 if unit_s:
                     figures |= {"overshoot": row.overshoot, "accepted": float(row.accepted)}
-                result.contenders |= summary({f"{name}, {case}, {how}": figures})
+                result.contenders |= summary({f"{name}, {case}, {mode}": figures})
             if unit_s:
                 result.targets += pacing_targets(case, rows)
             else:

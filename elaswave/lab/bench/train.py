@@ -28,23 +28,23 @@ if TYPE_CHECKING:
     from elaswave.config import Config
 
 FOR_DEEPSPEED = {"DS_ACCELERATOR": "cpu"}  # looked at when DeepSpeed is imported
-TOLD = "ELASWAVE_BENCH_TOLD"  # environment variable by which workers learn what to do, as JSON
+OPTIONS_VARIABLE = "ELASWAVE_BENCH_TOLD"  # environment variable by which workers learn what to do, as JSON
 CHECKPOINTS = "checkpoints"  # folder of checkpoints that several workers write, in that of the logs
 MANAGER_TIMEOUT_S = 30
 LOOPBACK = "127.0.0.1"
 ON_LOOPBACK = {GLOO_VARIABLE: "lo", NCCL_VARIABLE: "lo"}  # or these listen on an interface that others reach
 
 
-def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tuple[str, ...], dict[str, str]]:
-    """Return the module, arguments and environment variables of workers that run the program `word`.
+def program(name: str, config: "Config", folder: Path, **worker_options: Any) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Return the module, arguments and environment variables of workers that run the program `name`.
 
     That is one of this module's programs, or "layers" to train the config with `elaswave.train`.
 
-    `more`: what a `Worker` is told besides.
+    `worker_options`: what a `Worker` is told besides.
     """
-    if word != "layers":
-        options = {"config": config.model_dump(mode="json"), "folder": str(folder), **more}
-        return (__name__, word), {TOLD: json.dumps(options)}
+    if name != "layers":
+        options = {"config": config.model_dump(mode="json"), "folder": str(folder), **worker_options}
+        return (__name__, name), {OPTIONS_VARIABLE: json.dumps(options)}
     from elaswave.reports.history import config_toml
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -85,18 +85,18 @@ class Worker:
         event = {"t": t, "kind": "step_committed", "rank": self.rank, "pid": os.getpid(), "step": step}
         self._sink.emit({**event, "step_s": t - begun})
 
-    def steps(self, done: int, save: Callable[[int], object]) -> Iterator[int]:
-        """Yield the steps that remain after `done`, log each, and save a checkpoint every `every_steps` steps."""
-        for step in range(done + 1, self.workload.config.training.steps + 1):
+    def steps(self, last_step: int, save: Callable[[int], object]) -> Iterator[int]:
+        """Yield the steps that remain after `last_step`, log each, and save a checkpoint every `every_steps` steps."""
+        for step in range(last_step + 1, self.workload.config.training.steps + 1):
             begun = time.time()
             yield step
             self.log(step, begun)
             if step % self.every_steps == 0:
                 save(step)
 
-    def train(self, model: Any, optimizer: Any, done: int, save: Callable[[int], object]) -> None:
-        """Train a model under DDP or FSDP2 in the `steps` that remain after `done`."""
-        for step in self.steps(done, save):
+    def train(self, model: Any, optimizer: Any, last_step: int, save: Callable[[int], object]) -> None:
+        """Train a model under DDP or FSDP2 in the `steps` that remain after `last_step`."""
+        for step in self.steps(last_step, save):
             optimizer.zero_grad()
             self.workload.backward(model, step, self.micro_batches)
             optimizer.step()
@@ -123,17 +123,17 @@ def deepspeed(worker: Worker) -> None:
 def engine(worker: Worker) -> None:
     """Train with a stock DeepSpeed engine inside an ElasWave job."""
     from elaswave.integrations.deepspeed import elastic
-    from elaswave.lab.bench.workloads.trainers import import_deepspeed, settings
+    from elaswave.lab.bench.workloads.trainers import deepspeed_settings, import_deepspeed
 
     workload = worker.workload
     config = worker.workload.config
 
-    def build(given: dict[str, Any]) -> Any:
+    def build(ds_config: dict[str, Any]) -> Any:
         model = workload.new_model()
         optimizer = workload.optimizer(model, fused=True)
-        return import_deepspeed().initialize(model=model, optimizer=optimizer, config=given)[0]
+        return import_deepspeed().initialize(model=model, optimizer=optimizer, config=ds_config)[0]
 
-    deepspeed_config = settings(config, 1)
+    deepspeed_config = deepspeed_settings(config, 1)
     del deepspeed_config["gradient_accumulation_steps"]
     with elastic.join(deepspeed_config, build, steps=config.training.steps, config=config) as job:
         for attempt in job.attempts():
@@ -205,10 +205,10 @@ def restart(worker: Worker) -> None:
     dist.init_process_group("gloo", timeout=worker.timeout)
     model = DistributedDataParallel(worker.workload.model)
     optimizer = worker.workload.optimizer(model)
-    done = 0
+    last_step = 0
     path = worker.folder / "checkpoint.pt"
     if path.exists():
-        done, weights, moments = torch.load(path, weights_only=True)
+        last_step, weights, moments = torch.load(path, weights_only=True)
         model.module.load_state_dict(weights)
         optimizer.load_state_dict(moments)
 
@@ -217,7 +217,7 @@ def restart(worker: Worker) -> None:
             state = step, model.module.state_dict(), optimizer.state_dict()
             write_file(path, lambda hidden: torch.save(state, hidden))
 
-    worker.train(model, optimizer, done, save)
+    worker.train(model, optimizer, last_step, save)
 
 
 def fsdp(worker: Worker) -> None:
@@ -234,11 +234,11 @@ def fsdp(worker: Worker) -> None:
     optimizer = worker.workload.optimizer(model, fused=True)
     folder = worker.folder / CHECKPOINTS
     # The newest complete checkpoint: torch writes `.metadata` last.
-    done = max((int(path.parent.name) for path in folder.glob("*/.metadata")), default=0)
+    last_step = max((int(path.parent.name) for path in folder.glob("*/.metadata")), default=0)
     trained_only = StateDictOptions(ignore_frozen_params=True, strict=False)
-    if done:
+    if last_step:
         weights, moments = get_state_dict(model, optimizer, options=trained_only)
-        checkpoint.load({"model": weights, "optimizer": moments}, checkpoint_id=folder / str(done))
+        checkpoint.load({"model": weights, "optimizer": moments}, checkpoint_id=folder / str(last_step))
         set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments, options=trained_only)
 
     def save(step: int) -> None:
@@ -247,7 +247,7 @@ def fsdp(worker: Worker) -> None:
         if worker.rank == 0:
             shutil.rmtree(folder / str(step - worker.every_steps), ignore_errors=True)
 
-    worker.train(model, optimizer, done, save)
+    worker.train(model, optimizer, last_step, save)
 
 
 def torchft(worker: Worker) -> None:
@@ -352,12 +352,12 @@ WORKERS: Mapping[str, Callable[[Worker], None]] = {
 
 
 def main() -> None:
-    word = sys.argv[1]
-    if word in WORKERS:
+    name = sys.argv[1]
+    if name in WORKERS:
         bootstrap.die_with_parent()
-        WORKERS[word](Worker(json.loads(os.environ[TOLD])))
+        WORKERS[name](Worker(json.loads(os.environ[OPTIONS_VARIABLE])))
     else:
-        {"lighthouse": lighthouse, "tied": tied}[word]()
+        {"lighthouse": lighthouse, "tied": tied}[name]()
 
 
 if __name__ == "__main__":

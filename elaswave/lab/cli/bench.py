@@ -51,52 +51,52 @@ class Stopped(KeyboardInterrupt):
 
 def run(argv: Sequence[str]) -> int:
     """Run a benchmark and print its results; returns 0 if it was measured, 128+N if signal N has stopped it."""
-    args = _parse(argv)
-    added = bootstrap.worker_variables(os.environ)
+    command_line = _parse(argv)
+    missing_variables = bootstrap.worker_variables(os.environ)
     # Restart with the workers' hash seed and allocator setting, so that all contenders inherit them; but not if another
     # program has called this function.
-    if added and sys.argv[1:] == ["bench", *argv]:
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **added})
+    if missing_variables and sys.argv[1:] == ["bench", *argv]:
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **missing_variables})
     from rich.console import Console
 
     from elaswave.lab.bench.harness.result import PROGRESS, as_json, as_table, machine
-    from elaswave.lab.bench.harness.watchdog import failing_at_standstill
+    from elaswave.lab.bench.harness.watchdog import watchdog
 
-    bench = importlib.import_module(f"elaswave.lab.bench.{args.bench}")
-    options = _options(args.bench, bench.add_arguments, args.rest)
+    bench = importlib.import_module(f"elaswave.lab.bench.{command_line.bench}")
+    options = _parse_options(command_line.bench, bench.add_arguments, command_line.rest)
     if hasattr(bench, "prepare_arguments"):  # first: a bench that can't begin has no duration to announce
         bench.prepare_arguments(options)
-    on = machine()
+    machine_info = machine()
     stopped_by = None
     PROGRESS.begin(sys.stderr)
-    PROGRESS.tell(f"this takes about {time_left(bench.duration_s(options))} on two idle cores")
-    before = {number: signal.signal(number, _stop) for number in STOPPING}
+    PROGRESS.report(f"this takes about {time_left(bench.duration_s(options))} on two idle cores")
+    old_handlers = {number: signal.signal(number, _stop) for number in STOPPING}
     try:
-        with failing_at_standstill(PROGRESS):
+        with watchdog(PROGRESS):
             result = bench.run(options)
     except Stopped as stopped:  # by now the bench has ended what it had started
         stopped_by = signal.Signals(stopped.args[0])
-        result = _so_far(PROGRESS.so_far, stopped_by.name)
+        result = _partial_result(PROGRESS.partial_result, stopped_by.name)
     finally:
         PROGRESS.end()
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
     if result is None:
         print("elaswave: stopped too early for any figures", file=sys.stderr)
     elif options.json:
         command = shlex.join(["elaswave", "bench", *(word for word in argv if word != "--json")])
-        print(as_json(replace(result, command=command), on), flush=True)
+        print(as_json(replace(result, command=command), machine_info), flush=True)
     else:
         Console(width=None if sys.stdout.isatty() else WIDTH).print(as_table(result))
     return 0 if stopped_by is None else 128 + stopped_by
 
 
-def _so_far(make: "Callable[[], Result] | None", name: str) -> "Result | None":
+def _partial_result(make_result: "Callable[[], Result] | None", name: str) -> "Result | None":
     """Return what was measured until the signal `name` stopped the bench, or None if that is too little to show."""
     from elaswave.lab.bench.harness.result import STOPPED
 
     try:
-        result = None if make is None else make()
+        result = None if make_result is None else make_result()
     except (ValueError, LookupError):
         return None
     note = f"{STOPPED} {name}: figures and targets are of what was done by then"
@@ -105,19 +105,19 @@ def _so_far(make: "Callable[[], Result] | None", name: str) -> "Result | None":
 
 def _stop(number: int, frame: object) -> None:
     """Raise `Stopped`; a second signal ends this process at once, and the kernel ends what it has started."""
-    for each in STOPPING:
-        signal.signal(each, signal.SIG_DFL)
+    for stop_signal in STOPPING:
+        signal.signal(stop_signal, signal.SIG_DFL)
     raise Stopped(number)
 
 
-def _options(name: str, add_arguments: Callable[[argparse.ArgumentParser], None], words: Sequence[str]) -> Any:
+def _parse_options(name: str, add_arguments: Callable[[argparse.ArgumentParser], None], args: Sequence[str]) -> Any:
     parser = Parser(f"bench {name}", BENCHES[name], EPILOG)
     add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line instead of tables")
-    return parser.parse_args(list(words))
+    return parser.parse_args(list(args))
 
 
-def _parse(words: Sequence[str]) -> argparse.Namespace:
+def _parse(args: Sequence[str]) -> argparse.Namespace:
     """Parse the benchmark's name, and leave its own options in `rest`. Raises ConfigError for an unknown name."""
     width = max(map(len, BENCHES)) + 4
     lines = [
@@ -128,7 +128,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     parser = Parser("bench", about, "\n".join(["names:", *lines]))
     parser.add_argument("bench", metavar="NAME", help="one of the names below")
     parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="see: elaswave bench NAME --help")
-    arguments = parser.parse_args(list(words))
+    arguments = parser.parse_args(list(args))
     if arguments.bench not in BENCHES:
         raise ConfigError(
             "NAME", arguments.bench, f"{did_you_mean(arguments.bench, BENCHES)}use one of {', '.join(BENCHES)}"

@@ -54,17 +54,17 @@ def run(argv: Sequence[str]) -> int:
             raise ConfigError(f"--{name.replace('_', '-')}", getattr(arguments, name), "give a positive number")
     with Console(stderr=True).status("simulating") as status:  # a large job takes minutes
 
-        def reached(hours: float) -> None:
+        def show_progress(hours: float) -> None:
             status.update(f"simulating {cluster.ranks} workers: day {hours / 24:.1f} of {study.days:g}")
 
-        study = replace(_study(arguments, config, profile, cluster), reached=reached)
+        study = replace(_study(arguments, config, profile, cluster), reached=show_progress)
         if arguments.report:
-            asked = {name: value for name, value in vars(arguments).items() if name != "report"}
-            report = report_of(study, {**asked, "overrides": " ".join(overrides)})
+            settings = {name: value for name, value in vars(arguments).items() if name != "report"}
+            report = report_of(study, {**settings, "overrides": " ".join(overrides)})
             rows = report["policies"]
             _write(Path(arguments.report), report)
         else:
-            rows = summary(study, study.lives())
+            rows = summary(study, study.runs())
     console = Console()
     title = f"{cluster.ranks} workers, {study.days:g} days, {counted(study.seeds, 'seed')}"
     if study.spot is not None:
@@ -85,7 +85,7 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
     """
     stages = config.parallelism.stages
     schedule = config.parallelism.schedule
-    kept = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
+    job_options = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
 
     spot = None
     if arguments.trace is not None:
@@ -94,11 +94,11 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
     elif arguments.notice:
         raise ConfigError("--notice", True, "goes with --trace")
 
-    def job(where: Cluster) -> SimulatedJob:
+    def job(job_cluster: Cluster) -> SimulatedJob:
         """Return the job for a cluster of any size, with a batch that grows with its number of pipelines."""
-        micro_batches = where.ranks // stages * arguments.per_pipeline
+        micro_batches = job_cluster.ranks // stages * arguments.per_pipeline
         work = SimulatedWork(profile=profile, stages=stages, micro_batches=micro_batches, schedule=schedule)
-        return SimulatedJob(work=work, step_s=arguments.step_s, checkpoint_s=arguments.checkpoint_s, **kept)
+        return SimulatedJob(work=work, step_s=arguments.step_s, checkpoint_s=arguments.checkpoint_s, **job_options)
 
     return Study(
         cluster=cluster,
@@ -127,12 +127,12 @@ def _cluster(arguments: argparse.Namespace) -> Cluster:
 
     A worker fails as often as all its devices together.
     """
-    each = arguments.devices_per_worker
-    if each < 1 or arguments.per_node % each:
-        raise ConfigError("--devices-per-worker", each, f"must divide --per-node = {arguments.per_node}")
-    values = {each.name: getattr(arguments, each.name) for each in fields(Cluster)}
-    values |= {"ranks": arguments.ranks // each, "per_node": arguments.per_node // each}
-    values |= {"mtbf_h": arguments.mtbf_h / each, "slow_mtbf_h": arguments.slow_mtbf_h / each}
+    devices = arguments.devices_per_worker
+    if devices < 1 or arguments.per_node % devices:
+        raise ConfigError("--devices-per-worker", devices, f"must divide --per-node = {arguments.per_node}")
+    values = {field.name: getattr(arguments, field.name) for field in fields(Cluster)}
+    values |= {"ranks": arguments.ranks // devices, "per_node": arguments.per_node // devices}
+    values |= {"mtbf_h": arguments.mtbf_h / devices, "slow_mtbf_h": arguments.slow_mtbf_h / devices}
     return Cluster(**values)
 
 

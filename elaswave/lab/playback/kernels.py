@@ -24,7 +24,7 @@ from elaswave.lab.playback.trace import Kind, Trace
 DEVICE = torch.device("meta")
 LARGE_BYTES = 1 << 22  # operations on larger tensors of the host are only recorded
 MAP_NORESERVE = 0x4000
-MADE_UP = 2.0**-10  # every float that is read from the device; integers are 0
+PLACEHOLDER = 2.0**-10  # every float that is read from the device; integers are 0
 ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_strided"}
 WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "_wrap_tensor_autograd"}
 WRITE_ONLY = {"zero_", "fill_", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}
@@ -66,7 +66,7 @@ def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
     return bytes_of(arguments) + bytes_of(arguments[0] if name.endswith("_") else result)
 
 
-def _arithmetic(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
+def _kind_and_flops(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
     """Return the kind of a kernel and its floating-point operations, which count only for products and attention."""
     if name in ("mm", "bmm"):
         return Kind.PRODUCT, 2.0 * arguments[0].numel() * arguments[1].shape[-1]
@@ -98,7 +98,7 @@ def _on_host(like: torch.Tensor) -> torch.Tensor:
 
 def _placeholder_value(tensor: torch.Tensor) -> float:
     """Return the value that stands in for any element read from the simulated device, which holds no data."""
-    return MADE_UP if tensor.is_floating_point() else 0
+    return PLACEHOLDER if tensor.is_floating_point() else 0
 
 
 class KernelRecorder(TorchDispatchMode):
@@ -161,25 +161,25 @@ class KernelRecorder(TorchDispatchMode):
         source = tensors[0].device if tensors else torch.device("cpu")
         target = options.get("device") or source
         if name in COPIES and len({tensor.is_meta for tensor in tensors}) == 2:
-            return self._copy_across(args[0], args[1], *args[2:], **options)
+            return self._record_transfer(args[0], args[1], *args[2:], **options)
         if name == "_to_copy" and (target.type == DEVICE.type) != (source == DEVICE):
-            return self._move(args[0], target, options)
+            return self._record_to_copy(args[0], target, options)
         if source == DEVICE and target.type != DEVICE.type:  # such as `empty_like(x, device="cpu")`
             is_pinned = bool(options.pop("pin_memory", False))
             return self._allocate(func(*args, **options | {"device": DEVICE}), is_pinned=is_pinned)
         if target.type == DEVICE.type or any(tensor.is_meta for tensor in tensors):
-            return self._on_device(func, name, args, options)
+            return self._record_on_device(func, name, args, options)
         return self._on_host(func, name, args, options)
 
     # -- the device ----------------------------------------------------------------------------------------------
 
-    def _on_device(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+    def _record_on_device(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
         """Record a device operation as a wait, a collective, a kernel or a mere call, and return a dummy result."""
         if name in ("_local_scalar_dense", "equal"):
             self._trace.wait(name)
             return name == "equal" or _placeholder_value(args[0])  # all tensors count as equal
         if func.namespace == "c10d":
-            self._exchange(name.strip("_"), args)
+            self._record_collective(name.strip("_"), args)
             return func(*args, **options)
         result = self._result_of(func, name, args, options)
         if self._is_muted:
@@ -187,14 +187,14 @@ class KernelRecorder(TorchDispatchMode):
         arguments = [*args, *options.values()]
         num_bytes = 0 if name in ALLOCATIONS else _moved_bytes(name, arguments, None if "out" in options else result)
         if num_bytes:
-            kind, flops = _arithmetic(name, arguments)
+            kind, flops = _kind_and_flops(name, arguments)
             is_deterministic = kind is Kind.ATTENTION and torch.are_deterministic_algorithms_enabled()
             self._trace.launch(kind, name, num_bytes, flops, is_deterministic=is_deterministic)
         else:
             self._trace.host_calls += 1
         return result
 
-    def _exchange(self, name: str, args: Sequence[Any]) -> None:
+    def _record_collective(self, name: str, args: Sequence[Any]) -> None:
         """Record a collective of one of torch's stock process groups."""
         size = max(map(bytes_of, tensors_in(args)), default=0)
         group = next(dist.ProcessGroup.unbox(value) for value in args if isinstance(value, torch.ScriptObject))
@@ -225,15 +225,15 @@ class KernelRecorder(TorchDispatchMode):
 
     # -- between device and host ---------------------------------------------------------------------------------
 
-    def _move(self, tensor: torch.Tensor, target: torch.device, options: Mapping[str, Any]) -> torch.Tensor:
+    def _record_to_copy(self, tensor: torch.Tensor, target: torch.device, options: Mapping[str, Any]) -> torch.Tensor:
         """Record a tensor's `.to(target)` between host and device, and return the new tensor."""
         is_asynchronous = options.get("non_blocking", False)
         moved = torch.empty(tensor.shape, dtype=options.get("dtype") or tensor.dtype, device=DEVICE)
         if target.type != DEVICE.type:
             moved = self._allocate(moved, is_pinned=is_asynchronous)  # as torch does for a non-blocking copy
-        return self._copy_across(moved, tensor, is_asynchronous)
+        return self._record_transfer(moved, tensor, is_asynchronous)
 
-    def _copy_across(self, targets: Any, sources: Any, non_blocking: bool = False) -> Any:
+    def _record_transfer(self, targets: Any, sources: Any, non_blocking: bool = False) -> Any:
         """Record copies between host and device in the trace, with the waits that they would cause on a real GPU.
 
         "Meta" tensors stand for the GPU's. They have no values, so a small host target is filled with a placeholder. A

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy, embedding, linear, silu
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
 from elaswave.lab.playback.mixture import Mixture
-from elaswave.lab.playback.parallel import Layout, own_part
+from elaswave.lab.playback.parallel import Layout, local_shard
 from elaswave.lab.playback.setup import Recompute, Shape
 
 COMPUTED_IN = torch.bfloat16
@@ -22,14 +22,14 @@ SUMS_OF_LOSS = 3  # over a divided vocabulary: each token's largest logit, its s
 
 
 def _project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-    return linear(x, own_part(weight).to(COMPUTED_IN))  # as autocast does; FSDP2 gathers weights in that type
+    return linear(x, local_shard(weight).to(COMPUTED_IN))  # as autocast does; FSDP2 gathers weights in that type
 
 
 def _normalize(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
     """Apply RMSNorm, computed in float32."""
-    wide = x.float()
-    scale = (wide.square().mean(-1, keepdim=True) + NORM_EPSILON).rsqrt()
-    return (wide * scale).to(COMPUTED_IN) * own_part(weight).to(COMPUTED_IN)
+    x_float = x.float()
+    scale = (x_float.square().mean(-1, keepdim=True) + NORM_EPSILON).rsqrt()
+    return (x_float * scale).to(COMPUTED_IN) * local_shard(weight).to(COMPUTED_IN)
 
 
 def _repeat(x: torch.Tensor, heads: int) -> torch.Tensor:
@@ -77,13 +77,17 @@ class Block(nn.Module):
 
     def _compute(self, x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
         """Apply attention and then the feed-forward network or the experts, with tensor parallelism's exchanges."""
-        tensor = self._tensor
-        x = x + tensor.scatter(self._attend(tensor.gather(_normalize(x, self.attention_norm)), angles))
+        tensor_parallel = self._tensor
+        x = x + tensor_parallel.scatter(
+            self._attend(tensor_parallel.gather(_normalize(x, self.attention_norm)), angles)
+        )
         normalized = _normalize(x, self.feed_forward_norm)
         if self.mixture is not None:
             return x + self.mixture(normalized)
-        whole = tensor.gather(normalized)
-        return x + tensor.scatter(_project(silu(_project(whole, self.gate)) * _project(whole, self.up), self.down))
+        gathered = tensor_parallel.gather(normalized)
+        return x + tensor_parallel.scatter(
+            _project(silu(_project(gathered, self.gate)) * _project(gathered, self.up), self.down)
+        )
 
     def _attend(self, x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
         """Apply causal attention with the rotary `angles`; context parallelism gathers all keys and values."""
@@ -125,11 +129,11 @@ class Llama(nn.Module):
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         """Launch the kernels and exchanges of a forward pass, and return the loss. Its value means nothing."""
         angles = ids.new_empty((ids.shape[1], 1, self._head_width // 2), dtype=torch.complex64)
-        x = self._tensor.scatter(embedding(ids, own_part(self.embeddings)).to(COMPUTED_IN))
+        x = self._tensor.scatter(embedding(ids, local_shard(self.embeddings)).to(COMPUTED_IN))
         for block in self.blocks:
             x = block(x, angles)
         logits = _project(self._tensor.gather(_normalize(x, self.norm)), self.head)
         # A loss over a sharded vocabulary needs these all-reduces, each of one value per token.
         for _ in range(SUMS_OF_LOSS if self._tensor.size > 1 else 0):
-            self._tensor.add_up(ids.new_empty(ids.shape, dtype=torch.float32))
+            self._tensor.all_reduce(ids.new_empty(ids.shape, dtype=torch.float32))
         return cross_entropy(logits.flatten(0, 1).float(), ids.flatten())

@@ -165,7 +165,7 @@ EMPTY_RESULTS = {
 most of a recording."""
 
 
-def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[..., Any]) -> Callable[..., Any]:
+def _as_one_kernel(recorder: KernelRecorder, name: str, torch_fallback: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the plain torch operations that stand in for a Triton kernel, so that they are recorded as one kernel.
 
     Such a kernel passes once over all its tensors, whose addresses are copied to the device first.
@@ -174,8 +174,8 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[
     def launch(*arguments: Any) -> Any:
         """Record a Triton launch, its host calls and the copy of its tensors' addresses; return a dummy result."""
         with recorder.muted():
-            result = EMPTY_RESULTS.get(name, in_operations)(*arguments)
-            num_bytes = _weighed_bytes(arguments[1]) if name == "weigh" else bytes_of(arguments)
+            result = EMPTY_RESULTS.get(name, torch_fallback)(*arguments)
+            num_bytes = _digest_kernel_bytes(arguments[1]) if name == "weigh" else bytes_of(arguments)
         if name == "weigh":  # its table is kept, and only the addresses are asked for
             TRACE.python_calls += len(arguments[0])
         else:
@@ -188,7 +188,7 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[
     return launch
 
 
-def _weighed_bytes(weighing: in_torch.Weighing) -> int:
+def _digest_kernel_bytes(weighing: in_torch.Weighing) -> int:
     """Return the bytes that the `weigh` kernel reads: only its spans, though it is given a whole tensor for each."""
     return weighing.dtype.itemsize * sum(size for _, size, _ in weighing.spans)
 
@@ -207,9 +207,9 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
     _form_process_groups_at_once()
-    _let_each_begin_with_its_state()
-    _let_each_report_its_batches()
-    _let_snapshots_take_no_memory()
+    _patch_initial_state()
+    _patch_batch_totals()
+    _patch_snapshot_memory()
 
 
 def _form_process_groups_at_once() -> None:
@@ -230,7 +230,7 @@ def _form_process_groups_at_once() -> None:
     replace(guard.Guard, "start", lambda _: None)
 
 
-def _let_each_begin_with_its_state() -> None:
+def _patch_initial_state() -> None:
     """Patch the start of a job, so that every mirrored worker is an initial worker and offers its own shard.
 
     Mirrored workers can't join later, and each would otherwise offer the shard of the first worker.
@@ -245,7 +245,7 @@ def _let_each_begin_with_its_state() -> None:
     replace(LoopEngine, "initial_members", lambda _, worker_ids: worker_ids)
 
 
-def _let_each_report_its_batches() -> None:
+def _patch_batch_totals() -> None:
     """Patch the totals of a step, so that the batches which mirrored workers report count as different batches.
 
     Otherwise only the first worker's batches would count, and gradients that were divided by a larger number would be
@@ -259,7 +259,7 @@ def _let_each_report_its_batches() -> None:
     replace(shared_batches, "add_up", add_up_renumbered)
 
 
-def _let_snapshots_take_no_memory() -> None:
+def _patch_snapshot_memory() -> None:
     """Replace the memory of snapshots by the recorder's tensors, and turn off the memory checks.
 
     The recorder's tensors have no pages, so the limits of this machine don't count.

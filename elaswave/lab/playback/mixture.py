@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from torch.nn.functional import linear, silu
 
-from elaswave.lab.playback.parallel import Axis, Layout, own_part
+from elaswave.lab.playback.parallel import Axis, Layout, local_shard
 from elaswave.lab.playback.setup import Shape
 
 
@@ -18,7 +18,7 @@ class Experts(nn.Module):
         self.down = axis.weight(shape.experts, shape.width, shape.inner_width, cut=0)
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        gate, up, down = (own_part(weight).to(tokens.dtype).mT for weight in (self.gate, self.up, self.down))
+        gate, up, down = (local_shard(weight).to(tokens.dtype).mT for weight in (self.gate, self.up, self.down))
         by_expert = tokens.unflatten(0, (len(gate), -1))
         return (silu(by_expert.bmm(gate)) * by_expert.bmm(up)).bmm(down)
 
@@ -34,22 +34,22 @@ class Mixture(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Route each token to its top experts, and return the sum of their outputs, weighted by the router's scores."""
         tokens = x.flatten(0, 1)
-        scores = linear(tokens.float(), own_part(self.router).float()).softmax(-1)
-        shares, chosen = scores.topk(self._num_chosen)
-        counts = torch.zeros_like(scores, dtype=torch.bool).scatter_(1, chosen, value=True).sum(0)
-        order = chosen.flatten().argsort(stable=True)
-        sources = order // self._num_chosen
-        answers = self._run_experts(tokens[sources], counts)
-        weighted = (answers.float() * shares.flatten()[order, None]).to(x.dtype)
-        return torch.zeros_like(tokens).index_add_(0, sources, weighted).view_as(x)
+        scores = linear(tokens.float(), local_shard(self.router).float()).softmax(-1)
+        router_weights, expert_ids = scores.topk(self._num_chosen)
+        counts = torch.zeros_like(scores, dtype=torch.bool).scatter_(1, expert_ids, value=True).sum(0)
+        order = expert_ids.flatten().argsort(stable=True)
+        token_ids = order // self._num_chosen
+        expert_outputs = self._run_experts(tokens[token_ids], counts)
+        weighted = (expert_outputs.float() * router_weights.flatten()[order, None]).to(x.dtype)
+        return torch.zeros_like(tokens).index_add_(0, token_ids, weighted).view_as(x)
 
     def _run_experts(self, tokens: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
         """Send tokens to the workers that hold their experts, and return the experts' outputs in the same order."""
         axis = self._axis
         if axis.size == 1:
             return self.experts(tokens).flatten(0, 1)
-        axis.swap(counts).view(axis.size, -1).sum(1).cpu()  # the host needs the sizes of the messages
-        arrived = axis.swap(tokens)
+        axis.all_to_all(counts).view(axis.size, -1).sum(1).cpu()  # the host needs the sizes of the messages
+        arrived = axis.all_to_all(tokens)
         by_expert = torch.arange(len(arrived), device=arrived.device)  # stands in for the sort by expert
-        answers = self.experts(arrived[by_expert]).flatten(0, 1)
-        return axis.swap(torch.empty_like(answers).index_copy_(0, by_expert, answers))
+        expert_outputs = self.experts(arrived[by_expert]).flatten(0, 1)
+        return axis.all_to_all(torch.empty_like(expert_outputs).index_copy_(0, by_expert, expert_outputs))

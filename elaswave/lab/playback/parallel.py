@@ -19,20 +19,20 @@ POSITIONS = 1  # the dimension of an activation that sequence and context parall
 Transfer = Callable[[torch.Tensor], torch.Tensor]
 
 
-def _gathered(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
-    whole = x.new_empty(group.size() * len(x), *x.shape[1:])
-    dist.all_gather_single(whole, x.contiguous(), group)
-    return torch.cat(whole.chunk(group.size()), POSITIONS)
+def _all_gather_positions(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+    gathered = x.new_empty(group.size() * len(x), *x.shape[1:])
+    dist.all_gather_single(gathered, x.contiguous(), group)
+    return torch.cat(gathered.chunk(group.size()), POSITIONS)
 
 
 def _reduce_scatter_positions(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
     by_position = x.movedim(POSITIONS, 0).contiguous()
-    own = x.new_empty(len(by_position) // group.size(), *by_position.shape[1:])
-    dist.reduce_scatter_single(own, by_position, group=group)
-    return own.movedim(0, POSITIONS)
+    local = x.new_empty(len(by_position) // group.size(), *by_position.shape[1:])
+    dist.reduce_scatter_single(local, by_position, group=group)
+    return local.movedim(0, POSITIONS)
 
 
-def _swapped(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+def _all_to_all(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
     received = x.new_empty(x.shape)
     dist.all_to_all_single(received, x.contiguous(), group=group)
     return received
@@ -42,9 +42,9 @@ class _Exchange(torch.autograd.Function):
     """An autograd function that runs one collective in the forward pass, and another in the backward pass."""
 
     @staticmethod
-    def forward(ctx: Any, x: torch.Tensor, there: Transfer, back: Transfer) -> torch.Tensor:
-        ctx.back = back
-        return there(x)
+    def forward(ctx: Any, x: torch.Tensor, forward_op: Transfer, backward_op: Transfer) -> torch.Tensor:
+        ctx.back = backward_op
+        return forward_op(x)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> Any:
@@ -61,39 +61,41 @@ class Axis:
 
     def weight(self, *size: int, cut: int | None = None) -> nn.Parameter:
         """Create a parameter that is sharded along the dimension `cut`, or replicated on all workers without one."""
-        own_size = [length // self.size if dim == cut else length for dim, length in enumerate(size)]
-        own = torch.empty(own_size, device=DEVICE)
+        local_size = [length // self.size if dim == cut else length for dim, length in enumerate(size)]
+        local = torch.empty(local_size, device=DEVICE)
         if self._mesh is None:
-            return nn.Parameter(own)
-        return nn.Parameter(DTensor.from_local(own, self._mesh, [Replicate() if cut is None else Shard(cut)]))
+            return nn.Parameter(local)
+        return nn.Parameter(DTensor.from_local(local, self._mesh, [Replicate() if cut is None else Shard(cut)]))
 
     def gather(self, x: torch.Tensor) -> torch.Tensor:
         """Gather all sequence positions, of which each worker has a part."""
-        return self._exchange(x, _gathered, _reduce_scatter_positions)
+        return self._exchange(x, _all_gather_positions, _reduce_scatter_positions)
 
     def scatter(self, x: torch.Tensor) -> torch.Tensor:
         """Reduce-scatter a tensor: return this worker's sequence positions of the sum over all workers."""
-        return self._exchange(x, _reduce_scatter_positions, _gathered)
+        return self._exchange(x, _reduce_scatter_positions, _all_gather_positions)
 
-    def swap(self, x: torch.Tensor) -> torch.Tensor:
+    def all_to_all(self, x: torch.Tensor) -> torch.Tensor:
         """Exchange equal parts of a tensor in an all-to-all."""
-        return self._exchange(x, _swapped, _swapped)
+        return self._exchange(x, _all_to_all, _all_to_all)
 
-    def add_up(self, x: torch.Tensor) -> None:
+    def all_reduce(self, x: torch.Tensor) -> None:
         if self._group is not None:
             dist.all_reduce(x, group=self._group)
 
-    def _exchange(self, x: torch.Tensor, there: Callable[..., Any], back: Callable[..., Any]) -> torch.Tensor:
-        """Apply the collective `there` to `x`, and `back` to its gradient; without a group, return `x` as it is."""
+    def _exchange(
+        self, x: torch.Tensor, forward_op: Callable[..., Any], backward_op: Callable[..., Any]
+    ) -> torch.Tensor:
+        """Apply the collective `forward_op` to `x`, and `backward_op` to its gradient; without a group, return `x` as it is."""
         if self._group is None:
             return x
-        return _Exchange.apply(x, partial(there, self._group), partial(back, self._group))
+        return _Exchange.apply(x, partial(forward_op, self._group), partial(backward_op, self._group))
 
 
 UNDIVIDED = Axis()
 
 
-def own_part(weight: torch.Tensor) -> torch.Tensor:
+def local_shard(weight: torch.Tensor) -> torch.Tensor:
     """Return a weight's local tensor, with the gradient of a replicated weight marked as partial.
 
     A replicated weight sees other positions on each worker, so FSDP2 sums its gradients.

@@ -80,7 +80,7 @@ def _issuing_s(operation: Operation, speeds: Speeds) -> float:
     return operation.python_calls * speeds.python_s + operation.host_calls * speeds.call_s + launch_s
 
 
-def _far_share(operation: Operation, setup: Setup) -> float:
+def _remote_share(operation: Operation, setup: Setup) -> float:
     """Return the share of an exchange's workers that are on other hosts."""
     ranks = operation.ranks or range(setup.workers)
     # The recorded worker is rank 0, so its host has the ranks below `per_node`.
@@ -92,19 +92,21 @@ def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[fl
 
     A collective runs in rings, which enter each host by the network cards of all the workers that it has there.
     """
-    far_share = _far_share(operation, setup)
+    remote_share = _remote_share(operation, setup)
     if operation.kind is Kind.SHIFT:
-        return operation.num_bytes * (1 - far_share) / speeds.nvlink, operation.num_bytes * far_share / speeds.network
+        return operation.num_bytes * (
+            1 - remote_share
+        ) / speeds.nvlink, operation.num_bytes * remote_share / speeds.network
     size = len(operation.ranks) or setup.workers
-    cards = round(size * (1 - far_share))
+    cards = round(size * (1 - remote_share))
     received = operation.num_bytes * (1 - 1 / size)
-    return (cards > 1) * received / speeds.nvlink, (far_share > 0) * received / (speeds.network * cards)
+    return (cards > 1) * received / speeds.nvlink, (remote_share > 0) * received / (speeds.network * cards)
 
 
 def _resource_of(operation: Operation, setup: Setup) -> str:
     """Return the hardware that an operation occupies, on which operations of different streams take turns."""
     resource = RESOURCES.get(operation.kind, "host")
-    return NETWORK if resource == LINKS and _far_share(operation, setup) else resource
+    return NETWORK if resource == LINKS and _remote_share(operation, setup) else resource
 
 
 def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:

@@ -197,7 +197,7 @@ def install(per_node: int) -> None:
     vars(dist).update(ProcessGroupNCCL=Nccl)  # torch for CPUs has none
     replace(torch.cuda, "set_device", _returning(None))
     replace(torch.Tensor, "record_stream", _returning(None))
-    _take_for_a_gpu()
+    _treat_meta_as_gpu()
 
 
 def replace(owner: object, name: str, value: object) -> None:
@@ -206,7 +206,7 @@ def replace(owner: object, name: str, value: object) -> None:
     setattr(owner, name, value)
 
 
-def _take_for_a_gpu() -> None:
+def _treat_meta_as_gpu() -> None:
     """Patch torch to treat the "meta" device as a GPU: use foreach and fused kernels, and let FSDP2 train on it."""
     for module in ("torch.utils._foreach_utils", "torch.optim.optimizer"):
         for name in ("_get_foreach_kernels_supported_devices", "_get_fused_kernels_supported_devices"):

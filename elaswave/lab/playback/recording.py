@@ -1,6 +1,6 @@
 """Trains contenders for a few steps on the recorded device, and prints how their traces play, as JSON.
 
-python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.native.record`
+python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.native.record_and_play`
 """
 
 import json
@@ -184,15 +184,15 @@ def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: 
 
 def main() -> None:
     """Record and play each contender of the JSON argument in a fork of its own, and print the figures as JSON."""
-    order = json.loads(sys.argv[1])
-    setup = Setup(**order["setup"] | {"recompute": Recompute(order["setup"]["recompute"])})
-    conditions = {condition: Speeds(**speeds) for condition, speeds in order["conditions"].items()}
+    request = json.loads(sys.argv[1])
+    setup = Setup(**request["setup"] | {"recompute": Recompute(request["setup"]["recompute"])})
+    conditions = {condition: Speeds(**speeds) for condition, speeds in request["conditions"].items()}
     recorded_device.install(setup.per_node)
     for module in ("torch._dynamo", MIRROR, *([TRAINERS] if setup.has_trainer else [])):  # once for all forks
         import_module(module)
-    with multiprocessing.get_context("fork").Pool(order["processes"], maxtasksperchild=1) as pool:
-        played = pool.map(partial(_record_and_play, setup, conditions), order["contenders"], chunksize=1)
-    steps = dict(zip(order["contenders"], played, strict=True))
+    with multiprocessing.get_context("fork").Pool(request["processes"], maxtasksperchild=1) as pool:
+        played = pool.map(partial(_record_and_play, setup, conditions), request["contenders"], chunksize=1)
+    steps = dict(zip(request["contenders"], played, strict=True))
     sys.stdout.write(json.dumps(steps, default=asdict) + "\n")
 
 

@@ -114,12 +114,12 @@ def detected_s(kind: FailureKind, timeouts: Timeouts) -> float:
     """
     for beat in range(round(10 * timeouts.suspicion_s / timeouts.heartbeat_s) + 1):
         passed_s = beat * timeouts.heartbeat_s
-        if _seen(kind, passed_s, timeouts):
+        if _is_detected(kind, passed_s, timeouts):
             return passed_s
     raise ElasWaveError(f"the detector does not see that a worker is {kind.name}")
 
 
-def _seen(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
+def _is_detected(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
     """Return whether the detector has noticed a failure of this kind `passed_s` seconds after it happened."""
     if kind is FailureKind.RACK_DOWN:
         patience_s = timeouts.reconnect_s
@@ -146,19 +146,23 @@ class ControlPlane:
             for number, ranks in enumerate(nodes)
         }
         self._state = MembershipState(view=None, nodes=self._nodes, min_workers=min_workers)
-        self._next(0.0)
+        self._next_view(0.0)
 
     def lose(self, ranks: Collection[int], kind: FailureKind, now_s: float) -> View:
         """Remove the workers of these ranks after a failure, and return the next view."""
         for number in {self._cluster.node_of(rank) for rank in ranks}:
             name = f"node {number}"
-            down = kind is FailureKind.RACK_DOWN
-            gone = {self._name(rank) for rank in ranks if self._cluster.node_of(rank) == number}
+            is_node_down = kind is FailureKind.RACK_DOWN
+            failed = {self._worker_id(rank) for rank in ranks if self._cluster.node_of(rank) == number}
             node = self._nodes[name]
-            left = tuple(worker for worker in node.report.workers if worker.worker_id not in gone)
-            report = replace(node.report, workers=left, fates={} if down else dict.fromkeys(gone, Fate.LOST))
-            self._nodes[name] = replace(node, standing=Standing.UNKNOWN if down else node.standing, report=report)
-        return self._next(now_s)
+            survivors = tuple(worker for worker in node.report.workers if worker.worker_id not in failed)
+            report = replace(
+                node.report, workers=survivors, fates={} if is_node_down else dict.fromkeys(failed, Fate.LOST)
+            )
+            self._nodes[name] = replace(
+                node, standing=Standing.UNKNOWN if is_node_down else node.standing, report=report
+            )
+        return self._next_view(now_s)
 
     def join(self, ranks: Iterable[int], now_s: float) -> View:
         """Add a new worker for each of these ranks, and return the next view."""
@@ -168,9 +172,9 @@ class ControlPlane:
             node = self._nodes[name]
             report = replace(node.report, workers=(*node.report.workers, self._record(rank)))
             self._nodes[name] = replace(node, standing=Standing.LIVE, report=report)
-        return self._next(now_s)
+        return self._next_view(now_s)
 
-    def _next(self, now_s: float) -> View:
+    def _next_view(self, now_s: float) -> View:
         """Let the product's membership form the next view from the nodes' reports, adopt it, and return it.
 
         Raises ElasWaveError if it forms none.
@@ -186,14 +190,14 @@ class ControlPlane:
         self._state = replace(self._state, view=view, nodes=self._nodes, vacancies=vacancies, next_epoch=epoch)
         return view
 
-    def _name(self, rank: int) -> str:
+    def _worker_id(self, rank: int) -> str:
         """Return the id of a rank's present worker, which changes with every replacement."""
         return f"{rank:06x}{self._replacements[rank]:06x}"
 
     def _record(self, rank: int) -> WorkerRecord:
         """Return a node's record of a rank's present worker, with the id of the worker that it replaces, if any."""
         return WorkerRecord(
-            worker_id=self._name(rank),
+            worker_id=self._worker_id(rank),
             pid=0,
             local_rank=rank % self._cluster.per_node,
             join=Join(),
@@ -202,7 +206,7 @@ class ControlPlane:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Moment:
+class MembershipChange:
     """A change of the workers or of their speed. `alive` and `slow` are (ranks,) bool, and hold after the change."""
 
     at_s: float
@@ -214,50 +218,50 @@ class Moment:
     has_notice: bool = False  # the workers that are gone have left in time
 
 
-def moments(
-    cluster: Cluster, min_workers: int, copies: int, happenings: Sequence[Failure], hours: float, timeouts: Timeouts
-) -> Iterator[Moment]:
-    """Yield each change of the live or slow workers that the failures in `happenings` and their repairs cause.
+def membership_changes(
+    cluster: Cluster, min_workers: int, copies: int, drawn_failures: Sequence[Failure], hours: float, timeouts: Timeouts
+) -> Iterator[MembershipChange]:
+    """Yield each change of the live or slow workers that the failures in `drawn_failures` and their repairs cause.
 
     The product's membership decides who is a member. `copies` is the number of snapshots of each shard, which decides
     whether a failure destroys state.
 
     Repairs after the end of the `hours` are left out.
     """
-    world = ControlPlane(cluster, min_workers)
-    everyone = np.arange(cluster.ranks)
+    control_plane = ControlPlane(cluster, min_workers)
+    all_ranks = np.arange(cluster.ranks)
     slow_until = np.zeros(cluster.ranks)
     # Events are (time, 1 for a failure's beginning or 0 for its end, a unique number, the failure).
-    queue = [(failure.at_s, 1, order, failure) for order, failure in enumerate(happenings)]
+    queue = [(failure.at_s, 1, order, failure) for order, failure in enumerate(drawn_failures)]
     heapq.heapify(queue)
     alive = np.ones(cluster.ranks, bool)
-    order = len(happenings)
-    ends: dict[int, tuple[int, ...]] = {}  # the ranks that come back, by the number of the repair's event
+    order = len(drawn_failures)
+    repairs: dict[int, tuple[int, ...]] = {}  # the ranks that come back, by the number of the repair's event
     while queue and queue[0][0] < hours * HOUR_S:
-        at_s, begins, number, failure = heapq.heappop(queue)
+        at_s, is_beginning, number, failure = heapq.heappop(queue)
         lost = 0
         noticed_s = 0.0
         state_lost = False
-        if not begins:
+        if not is_beginning:
             if failure.kind is not FailureKind.SLOW:
-                alive = np.isin(everyone, world.join(ends.pop(number), at_s).ranks())
+                alive = np.isin(all_ranks, control_plane.join(repairs.pop(number), at_s).ranks())
         else:
-            hit = tuple(rank for rank in failure.ranks if alive[rank])
-            if not hit:
+            failed_ranks = tuple(rank for rank in failure.ranks if alive[rank])
+            if not failed_ranks:
                 continue
             if failure.kind is FailureKind.SLOW:
-                slow_until[list(hit)] = at_s + failure.lasts_s
+                slow_until[list(failed_ranks)] = at_s + failure.lasts_s
             else:
                 noticed_s = detected_s(failure.kind, timeouts)
-                lost = len(hit)
-                state_lost = _state_lost(cluster, copies, alive, hit)
-                slow_until[list(hit)] = 0.0
-                alive = np.isin(everyone, world.lose(hit, failure.kind, at_s + noticed_s).ranks())
-                ends[order] = hit
+                lost = len(failed_ranks)
+                state_lost = _state_lost(cluster, copies, alive, failed_ranks)
+                slow_until[list(failed_ranks)] = 0.0
+                alive = np.isin(all_ranks, control_plane.lose(failed_ranks, failure.kind, at_s + noticed_s).ranks())
+                repairs[order] = failed_ranks
             heapq.heappush(queue, (at_s + failure.lasts_s, 0, order, failure))
             order += 1
         slow = alive & (slow_until > at_s)
-        yield Moment(at_s=at_s, noticed_s=noticed_s, alive=alive, slow=slow, lost=lost, state_lost=state_lost)
+        yield MembershipChange(at_s=at_s, noticed_s=noticed_s, alive=alive, slow=slow, lost=lost, state_lost=state_lost)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -278,34 +282,34 @@ class SpotCapacity:
         for period in self.trace.periods(int(nodes[-1]) + 1, self.seed):
             yield period.ticks * self.trace.gap_s, np.isin(nodes, [*period.machines])
 
-    def moments(self, cluster: Cluster, copies: int, timeouts: Timeouts) -> Iterator[Moment]:
+    def membership_changes(self, cluster: Cluster, copies: int, timeouts: Timeouts) -> Iterator[MembershipChange]:
         """Yield the change of workers at the beginning of each period of the trace."""
         before = np.ones(cluster.ranks, bool)
         at_s = 0.0
         for seconds, alive in self.periods(cluster):
-            hit = np.flatnonzero(before & ~alive).tolist()
-            is_sudden = bool(hit) and at_s > 0 and not self.has_notice
-            yield Moment(
+            failed_ranks = np.flatnonzero(before & ~alive).tolist()
+            is_sudden = bool(failed_ranks) and at_s > 0 and not self.has_notice
+            yield MembershipChange(
                 at_s=at_s,
                 noticed_s=detected_s(FailureKind.RACK_DOWN, timeouts) if is_sudden else 0.0,
                 alive=alive,
                 slow=np.zeros(cluster.ranks, bool),
-                lost=len(hit) if at_s else 0,
-                state_lost=_state_lost(cluster, copies, before, hit) if is_sudden else not alive.any(),
+                lost=len(failed_ranks) if at_s else 0,
+                state_lost=_state_lost(cluster, copies, before, failed_ranks) if is_sudden else not alive.any(),
                 has_notice=self.has_notice,
             )
             before = alive
             at_s += seconds
 
 
-def _state_lost(cluster: Cluster, copies: int, alive: np.ndarray, hit: Sequence[int]) -> bool:
-    """Return whether the failure of the ranks `hit` destroys some shard together with all its snapshots.
+def _state_lost(cluster: Cluster, copies: int, alive: np.ndarray, failed_ranks: Sequence[int]) -> bool:
+    """Return whether the failure of the ranks `failed_ranks` destroys some shard together with all its snapshots.
 
     Snapshots lie on other nodes than their shard.
     """
-    if len({cluster.node_of(rank) for rank in hit}) <= copies and len(hit) < int(alive.sum()):
+    if len({cluster.node_of(rank) for rank in failed_ranks}) <= copies and len(failed_ranks) < int(alive.sum()):
         return False
     ranks = np.flatnonzero(alive)
-    gone = np.isin(ranks, hit)
+    failed = np.isin(ranks, failed_ranks)
     holders = snapshot_ring.holders([f"node {cluster.node_of(rank)}" for rank in ranks.tolist()], copies)
-    return any(gone[owner] and gone[list(others)].all() for owner, others in enumerate(holders))
+    return any(failed[owner] and failed[list(others)].all() for owner, others in enumerate(holders))

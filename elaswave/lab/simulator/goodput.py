@@ -24,13 +24,13 @@ from elaswave.lab.simulator.cluster import (
     HOUR_S,
     Cluster,
     Failure,
-    Moment,
+    MembershipChange,
     SpotCapacity,
     failures,
     is_beyond_limit,
-    moments,
+    membership_changes,
 )
-from elaswave.lab.simulator.workload import Periods, SimulatedWork, busy
+from elaswave.lab.simulator.workload import SimulatedWork, StepTimes, busy
 
 OURS = "elaswave"
 FIXED_SIZE = "fixed size"
@@ -44,15 +44,15 @@ class PolicyCosts:
     change_s: float = 1.0  # from the detection of a loss until the next step
     join_s: float = 1.0  # to take in workers that have come back; infinite if that waits for the next loss
     to_checkpoint: bool = False  # a loss puts the job back to its last checkpoint
-    keeps: bool = False  # survivors keep what they have added up of the open step
-    sheds_slow: bool = False  # slow workers are left out where that is faster
+    keeps_partial_step: bool = False  # survivors keep what they have added up of the open step
+    evicts_stragglers: bool = False  # slow workers are left out where that is faster
     agreements: int = 0  # of all workers, in every step; what other systems pay for theirs is not known
 
 
 COSTS: Mapping[str, PolicyCosts] = {
     OURS: PolicyCosts(
-        keeps=True,
-        sheds_slow=True,
+        keeps_partial_step=True,
+        evicts_stragglers=True,
         agreements=2,  # a pipeline's vote and commit
         source="ElasWave publishes less than 1 s for its communicator, which is most of it "
         "(https://arxiv.org/abs/2510.00606); `bench mttr` measures less on one host",
@@ -117,10 +117,10 @@ class Account:
         return devices_per_worker * (clocks.static_w * self.powered_s + watts * self.computed_s)
 
 
-def live(
+def simulate_policies(
     cluster: Cluster,
     job: SimulatedJob,
-    happenings: Sequence[Failure] | SpotCapacity,
+    disruptions: Sequence[Failure] | SpotCapacity,
     hours: float,
     timeouts: Timeouts,
     costs: Mapping[str, PolicyCosts] = COSTS,
@@ -130,34 +130,36 @@ def live(
 
     The failures must be in order of time. `reached` is called with the hours simulated so far.
     """
-    everyone = np.ones(cluster.ranks, bool)
-    periods = Periods(job.work)
-    unit_s = job.step_s / periods.of(OURS, everyone)
-    lives = {name: _Life(name, policy_costs, job, cluster, periods, unit_s) for name, policy_costs in costs.items()}
+    all_alive = np.ones(cluster.ranks, bool)
+    periods = StepTimes(job.work)
+    unit_s = job.step_s / periods.of(OURS, all_alive)
+    runs = {name: _PolicyRun(name, policy_costs, job, cluster, periods, unit_s) for name, policy_costs in costs.items()}
     powered_s = 0.0
     num_alive = cluster.ranks
     since_s = 0.0
-    if isinstance(happenings, SpotCapacity):
-        changes = happenings.moments(cluster, job.copies, timeouts)
+    if isinstance(disruptions, SpotCapacity):
+        changes = disruptions.membership_changes(cluster, job.copies, timeouts)
     else:
-        changes = moments(cluster, job.min_workers, job.copies, happenings, hours, timeouts)
-    for moment in changes:
-        powered_s += num_alive * (moment.at_s - since_s)
-        num_alive = int(moment.alive.sum())
-        since_s = moment.at_s
-        for life in lives.values():
-            life.pass_through(moment)
-        reached(moment.at_s / HOUR_S)
+        changes = membership_changes(cluster, job.min_workers, job.copies, disruptions, hours, timeouts)
+    for change in changes:
+        powered_s += num_alive * (change.at_s - since_s)
+        num_alive = int(change.alive.sum())
+        since_s = change.at_s
+        for run in runs.values():
+            run.apply_change(change)
+        reached(change.at_s / HOUR_S)
     powered_s += num_alive * (hours * HOUR_S - since_s)
-    whole_s = PASSES * sum(job.work.profile.costs) * job.work.micro_batches * unit_s  # of a step, all workers together
-    for life in lives.values():
-        life.work_until(hours * HOUR_S)
-        life.account.powered_s = powered_s
-    accounts = {name: life.account for name, life in lives.items()}
-    if isinstance(happenings, SpotCapacity):
-        accounts[FIXED_SIZE] = _fixed_size(cluster, job, happenings)
+    step_compute_s = (
+        PASSES * sum(job.work.profile.costs) * job.work.micro_batches * unit_s
+    )  # of a step, all workers together
+    for run in runs.values():
+        run.work_until(hours * HOUR_S)
+        run.account.powered_s = powered_s
+    accounts = {name: run.account for name, run in runs.items()}
+    if isinstance(disruptions, SpotCapacity):
+        accounts[FIXED_SIZE] = _fixed_size(cluster, job, disruptions)
     for account in accounts.values():
-        account.computed_s = (account.done_s + account.again_s) / job.step_s * whole_s
+        account.computed_s = (account.done_s + account.again_s) / job.step_s * step_compute_s
     return accounts
 
 
@@ -179,11 +181,11 @@ def _fixed_size(cluster: Cluster, job: SimulatedJob, spot: SpotCapacity) -> Acco
     )
 
 
-class _Life:
+class _PolicyRun:
     """One policy's run through the simulation, which keeps its `account` as workers fail and come back."""
 
     def __init__(
-        self, name: str, costs: PolicyCosts, job: SimulatedJob, cluster: Cluster, periods: Periods, unit_s: float
+        self, name: str, costs: PolicyCosts, job: SimulatedJob, cluster: Cluster, periods: StepTimes, unit_s: float
     ) -> None:
         """Start the run of the policy `name`, with all workers of the cluster.
 
@@ -198,30 +200,30 @@ class _Life:
         self._unit_s = unit_s
         self._saved_s = 0.0  # when the last checkpoint was written
         self._since_saved_s = 0.0
-        self._enter(0.0, alive=np.ones(cluster.ranks, bool), slow=np.zeros(cluster.ranks, bool))
+        self._resume(0.0, alive=np.ones(cluster.ranks, bool), slow=np.zeros(cluster.ranks, bool))
 
-    def _enter(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
+    def _resume(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
         """Resume work at `at_s` with these workers, and compute their step's time: infinite if they can't train."""
         self._from_s = at_s
         # By rank: the workers that the job has taken in, and those of them that the policy doesn't leave idle.
-        self._used = alive
+        self._admitted = alive
         self._busy = busy(self._name, self._job.work, alive)
         self._step_s = self._step_time_s(alive, slow) + self._costs.agreements * agreement_s(int(alive.sum()))
 
-    def pass_through(self, moment: Moment) -> None:
+    def apply_change(self, change: MembershipChange) -> None:
         """Work until a change of the workers, then account for the pause and the lost work that it causes."""
-        self.work_until(moment.at_s)
-        if moment.lost and bool((self._busy & ~moment.alive).any()):
-            self._lose(moment)
+        self.work_until(change.at_s)
+        if change.lost and bool((self._busy & ~change.alive).any()):
+            self._handle_failure(change)
             return
-        joined = bool((moment.alive & ~self._used).any())
+        joined = bool((change.alive & ~self._admitted).any())
         # A policy that can't admit workers (infinite `join_s`) leaves them waiting, unless the job stands still.
         waits = math.isinf(self._costs.join_s) and not math.isinf(self._step_s)
-        alive = self._used & moment.alive if joined and waits else moment.alive
+        alive = self._admitted & change.alive if joined and waits else change.alive
         join_s = self._costs.change_s if math.isinf(self._costs.join_s) else self._costs.join_s
-        if not self._used.any():
+        if not self._admitted.any():
             join_s = COSTS["restart"].change_s
-        self._stop(join_s if joined and not waits else 0.0, alive, moment.slow & alive)
+        self._pause(join_s if joined and not waits else 0.0, alive, change.slow & alive)
 
     def work_until(self, at_s: float) -> None:
         """Account for the work and the checkpoints until `at_s`. The last step may be unfinished."""
@@ -237,33 +239,35 @@ class _Life:
                 self._since_saved_s = gained_s * min(1.0, (at_s - self._saved_s) / passed_s) if passed_s else 0.0
         self._from_s = max(self._from_s, at_s)
 
-    def _lose(self, moment: Moment) -> None:
+    def _handle_failure(self, change: MembershipChange) -> None:
         """Account for a failure of busy workers: the lost work, a fallback to a checkpoint if needed, and the pause."""
         account = self.account
         job = self._job
         account.losses += 1
         stages = job.work.stages
-        has_every_stage = all(moment.alive[stage::stages].any() for stage in range(stages))  # what rivals need
-        falls_back = self._costs.to_checkpoint or (moment.state_lost if self._name == OURS else not has_every_stage)
+        has_every_stage = all(change.alive[stage::stages].any() for stage in range(stages))  # what rivals need
+        falls_back = self._costs.to_checkpoint or (change.state_lost if self._name == OURS else not has_every_stage)
         if falls_back:
             account.fallbacks += 1
-            lost_s = 0.0 if moment.has_notice else min(self._since_saved_s, account.done_s)
+            lost_s = 0.0 if change.has_notice else min(self._since_saved_s, account.done_s)
             self._since_saved_s = 0.0
-        elif moment.has_notice:
+        elif change.has_notice:
             lost_s = 0.0
         else:
-            share = min(1.0, moment.lost * job.work.stages / self._cluster.ranks) if self._costs.keeps else 1.0
+            share = (
+                min(1.0, change.lost * job.work.stages / self._cluster.ranks) if self._costs.keeps_partial_step else 1.0
+            )
             lost_s = min(share * job.step_s / 2, account.done_s)  # a failure comes in the middle of a step on average
             self._since_saved_s = max(0.0, self._since_saved_s - lost_s)
         account.done_s -= lost_s
         account.again_s += lost_s
         change_s = COSTS["restart"].change_s if falls_back else self._costs.change_s
-        self._stop(moment.noticed_s + change_s if moment.alive.any() else 0.0, moment.alive, moment.slow)
+        self._pause(change.noticed_s + change_s if change.alive.any() else 0.0, change.alive, change.slow)
 
-    def _stop(self, pause_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
+    def _pause(self, pause_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
         """Account for a pause of `pause_s` seconds, and then resume work with these live and slow workers."""
         self.account.stopped_s += pause_s
-        self._enter(self._from_s + pause_s, alive, slow)
+        self._resume(self._from_s + pause_s, alive, slow)
 
     def _step_time_s(self, alive: np.ndarray, slow: np.ndarray) -> float:
         """Return the seconds of a step. A slow worker delays everyone, unless the policy leaves it out."""
@@ -273,7 +277,7 @@ class _Life:
         if not slow.any():
             return full_s
         slowed_s = full_s * self._cluster.slowdown
-        if not self._costs.sheds_slow:
+        if not self._costs.evicts_stragglers:
             return slowed_s
         without_s = self._periods.of(self._name, alive & ~slow) * self._unit_s
         outlook = Outlook(
@@ -307,16 +311,21 @@ class Study:
     spot: SpotCapacity | None = None  # in place of the cluster's failures
     reached: Callable[[float], None] = lambda hours: None
 
-    def lives(self, cluster: Cluster | None = None) -> list[dict[str, Account]]:
+    def runs(self, cluster: Cluster | None = None) -> list[dict[str, Account]]:
         """Simulate one run per seed, and return each run's accounts by policy. The same seed gives the same run."""
-        where = cluster or self.cluster
-        job = self.job(where)
+        simulated_cluster = cluster or self.cluster
+        job = self.job(simulated_cluster)
         hours = 24 * self.days
         drawn = (
-            failures(where, hours, np.random.default_rng(seed)) if self.spot is None else replace(self.spot, seed=seed)
+            failures(simulated_cluster, hours, np.random.default_rng(seed))
+            if self.spot is None
+            else replace(self.spot, seed=seed)
             for seed in range(self.seeds)
         )
-        return [live(where, job, each, hours, self.timeouts, reached=self.reached) for each in drawn]
+        return [
+            simulate_policies(simulated_cluster, job, disruptions, hours, self.timeouts, reached=self.reached)
+            for disruptions in drawn
+        ]
 
     def row(self, accounts: Sequence[Account]) -> dict[str, float]:
         """Return one policy's figures, averaged over its runs. Shares are of the wall time of the full grid."""
@@ -338,9 +347,9 @@ class Study:
         }
 
 
-def summary(study: Study, lives: Sequence[Mapping[str, Account]]) -> dict[str, dict[str, float]]:
+def summary(study: Study, runs: Sequence[Mapping[str, Account]]) -> dict[str, dict[str, float]]:
     """Return each policy's figures over all runs, the policy with the highest goodput first."""
-    rows = {name: study.row([each[name] for each in lives]) for name in lives[0]}
+    rows = {name: study.row([accounts[name] for accounts in runs]) for name in runs[0]}
     return dict(sorted(rows.items(), key=lambda item: -item[1]["goodput"]))
 
 
@@ -352,7 +361,7 @@ def report_of(study: Study, settings: Mapping[str, Any]) -> dict[str, Any]:
         "is_beyond_limit": is_beyond_limit(study.cluster.ranks, study.cluster.per_node),
         "days": study.days,
         "seeds": study.seeds,
-        "policies": summary(study, study.lives()),
+        "policies": summary(study, study.runs()),
         "by_ranks": _sweep(study, "ranks", _sizes(study)),
         "by_mtbf_h": _sweep(study, "mtbf_h", [study.cluster.mtbf_h * share for share in RATES if study.cluster.mtbf_h]),
         "costs": {
@@ -367,7 +376,7 @@ def _sweep(study: Study, name: str, values: Iterable[Any]) -> list[dict[str, Any
     points = []
     for value in values:
         cluster = replace(study.cluster, **{name: value})
-        rows = summary(study, study.lives(cluster))
+        rows = summary(study, study.runs(cluster))
         goodput = {policy: row["goodput"] for policy, row in rows.items()}
         is_beyond = is_beyond_limit(cluster.ranks, cluster.per_node)
         points.append({"at": value * study.devices_per_worker, "goodput": goodput, "is_beyond_limit": is_beyond})
@@ -376,9 +385,9 @@ def _sweep(study: Study, name: str, values: Iterable[Any]) -> list[dict[str, Any
 
 def _sizes(study: Study) -> list[int]:
     """Return the cluster sizes of the sweep, ascending: fractions in whole pipelines, then the size asked for."""
-    whole = study.job(study.cluster).work.stages
+    stages = study.job(study.cluster).work.stages
     ranks = study.cluster.ranks
-    smaller = {round(ranks * share) // whole * whole for share in SIZES[:-1]} - {0}
+    smaller = {round(ranks * share) // stages * stages for share in SIZES[:-1]} - {0}
     return [*sorted(size for size in smaller if size < ranks), ranks]
 
 

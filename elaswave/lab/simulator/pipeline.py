@@ -34,15 +34,17 @@ def step_time(
     `staggered`: members wait only for those with whom they share gradients before they begin the next step.
     """
     timetable = plan_timetable(plan, plan.tasks, profile.costs, parallelism.schedule, parallelism.virtual_stages)
-    total = list(accumulate(profile.costs, initial=0.0))
+    cumulative_costs = list(accumulate(profile.costs, initial=0.0))
     begins = [0.0] * len(plan.worker_ids)
-    last = [0.0]
+    step_ends = [0.0]
     # Staggered steps overlap, so three are run, and the last one counts.
     for _ in range(3 if staggered else 1):
-        ends = _ends(plan, timetable.ops, total, machine.message, begins)
-        last.append(max(ends) + machine.update)
-        begins = [end + machine.update for end in (after_sharing(plan, ends) if staggered else [max(ends)] * len(ends))]
-    return last[-1] - last[-2]
+        ends = _end_times(plan, timetable.ops, cumulative_costs, machine.message, begins)
+        step_ends.append(max(ends) + machine.update)
+        begins = [
+            end + machine.update for end in (ends_after_reduction(plan, ends) if staggered else [max(ends)] * len(ends))
+        ]
+    return step_ends[-1] - step_ends[-2]
 
 
 def throughput(plan: Plan, config: Config, profile: Profile, *, staggered: bool = False) -> float:
@@ -50,48 +52,50 @@ def throughput(plan: Plan, config: Config, profile: Profile, *, staggered: bool 
     return config.training.train_batch_size / step_time(plan, profile, config.parallelism, staggered=staggered)
 
 
-def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: Sequence[float]) -> list[float]:
+def _end_times(
+    plan: Plan, ops: Ops, cumulative_costs: Sequence[float], message: float, begins: Sequence[float]
+) -> list[float]:
     """Return the time at which each member ends its operations, if the members start at the times `begins`.
 
-    An operation waits for its input from the neighbouring stage, which arrives `message` after it was computed. `total`
+    An operation waits for its input from the neighbouring stage, which arrives `message` after it was computed. `cumulative_costs`
     has the cumulative costs of the layers, from 0.
     """
-    legs = {task.micro_batch: len(task.legs) for task in plan.tasks}
+    num_stages = {task.micro_batch: len(task.legs) for task in plan.tasks}
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
     waiting: dict[tuple[str, int, int], int] = {}
     now = list(begins)
     next_op = [0] * len(begins)
-    awake = list(range(len(begins)))
-    while awake:
-        member = awake.pop()
+    runnable = list(range(len(begins)))
+    while runnable:
+        member = runnable.pop()
         while next_op[member] < len(ops[member]):
             op = ops[member][next_op[member]]
             # "F" is a forward pass, and "W" a weight gradient, which needs no message; a leg is one stage's part.
-            before = op.leg - 1 if op.kind == "F" else op.leg + 1
-            if op.kind != "W" and 0 <= before < legs[op.micro_batch]:
-                needs = (op.kind, op.micro_batch, before)
-                if needs not in done:
-                    waiting[needs] = member
+            source_stage = op.leg - 1 if op.kind == "F" else op.leg + 1
+            if op.kind != "W" and 0 <= source_stage < num_stages[op.micro_batch]:
+                dependency = (op.kind, op.micro_batch, source_stage)
+                if dependency not in done:
+                    waiting[dependency] = member
                     break
-                now[member] = max(now[member], done[needs] + message)
-            now[member] += total[op.stop] - total[op.start]
-            gives = (op.kind, op.micro_batch, op.leg)
-            done[gives] = now[member]
-            if gives in waiting:
-                awake.append(waiting.pop(gives))
+                now[member] = max(now[member], done[dependency] + message)
+            now[member] += cumulative_costs[op.stop] - cumulative_costs[op.start]
+            output = (op.kind, op.micro_batch, op.leg)
+            done[output] = now[member]
+            if output in waiting:
+                runnable.append(waiting.pop(output))
             next_op[member] += 1
     assert all(position == len(own_ops) for position, own_ops in zip(next_op, ops, strict=True)), "all members wait"
     return now
 
 
-def after_sharing(plan: Plan, ends: Sequence[float]) -> list[float]:
+def ends_after_reduction(plan: Plan, ends: Sequence[float]) -> list[float]:
     """Return for each member the time at which it and all members that share a gradient with it have ended."""
-    together = list(ends)
+    reduced_at = list(ends)
     for bucket in plan.buckets:
         latest = max((ends[member] for member in bucket.members), default=0.0)
         for member in bucket.members:
-            together[member] = max(together[member], latest)
-    return together
+            reduced_at[member] = max(reduced_at[member], latest)
+    return reduced_at
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,11 +123,11 @@ class Grid:
 
     def view(self, lost: Iterable[int] = (), epoch: int = 1) -> View:
         """Return a view of all ranks except the `lost` ones, each in a failure domain of its own."""
-        gone = set(lost)
+        failed = set(lost)
         members = [
             ViewMember(rank=rank, worker_id=f"w{rank}", node_id=f"n{rank}", host_id=f"n{rank}", pid=1)
             for rank in range(self.ranks)
-            if rank not in gone
+            if rank not in failed
         ]
         return View(epoch=epoch, members=tuple(members), reason="")
 
@@ -148,7 +152,7 @@ def compare(
 
     Policies that need another schedule have that, and are compared with its healthy throughput.
     """
-    gone = set(lost)
+    failed = set(lost)
     healthy: dict[tuple[Schedule, bool], float] = {}
     outcomes = {}
     for name, policy in policies.items():
@@ -159,12 +163,12 @@ def compare(
             plan = POLICIES["elaswave"].make_plan(config, None, grid.view(), profile)
             healthy[key] = throughput(plan, config, profile, staggered=policy.staggered)
         try:
-            plan = policy.make_plan(config, grid.view(), grid.view(gone, epoch=2), profile)
+            plan = policy.make_plan(config, grid.view(), grid.view(failed, epoch=2), profile)
         except ConfigError:
             outcomes[name] = PolicyOutcome(throughput=0.0, of_healthy=0.0, of_bound=0.0)
             continue
         rate = throughput(plan, config, profile, staggered=policy.staggered)
         share = rate / healthy[key]
-        bound = (grid.ranks - len(gone)) / grid.ranks
+        bound = (grid.ranks - len(failed)) / grid.ranks
         outcomes[name] = PolicyOutcome(throughput=rate, of_healthy=share, of_bound=share / bound)
     return outcomes

@@ -56,8 +56,8 @@ class ScalePlan:
         """Return which rank computes which layers of a micro-batch, as (rank, start, stop) in order of layers."""
         position = self.cuts.position(micro_batch)
         members = self.members
-        way = path_through(self.cuts.of(position), len(members))
-        return tuple((int(members[stage][position % len(members[stage])]), start, stop) for stage, start, stop in way)
+        path = path_through(self.cuts.of(position), len(members))
+        return tuple((int(members[stage][position % len(members[stage])]), start, stop) for stage, start, stop in path)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,11 +90,11 @@ def plan_at_scale(
     cuts = Cuts(bounds=np.array(bounds, np.int64), begins=np.array(begins, np.int64))
     loads = loads_of(cuts, profile.costs, counts)
     if use_fluid and num_stages > 1:
-        other = fluid_cuts(profile.costs, capacities, num_micro_batches)
-        other_loads = loads_of(other, profile.costs, counts)
-        if other_loads.max() < loads.max() and bool(((other_loads > 0) == (counts > 0)).all()):
-            cuts = other
-            loads = other_loads
+        fluid = fluid_cuts(profile.costs, capacities, num_micro_batches)
+        fluid_loads = loads_of(fluid, profile.costs, counts)
+        if fluid_loads.max() < loads.max() and bool(((fluid_loads > 0) == (counts > 0)).all()):
+            cuts = fluid
+            loads = fluid_loads
     clocks = None
     if dvfs is not None:
         clocks = choose(loads.tolist(), dvfs.range_mhz, dvfs.profile, boost=1.1, counts=counts.tolist())
@@ -122,10 +122,10 @@ def loads_of(cuts: Cuts, costs: Sequence[float], counts: np.ndarray) -> np.ndarr
     Of the positions below x, member j of n has x // n, and one more if j < x % n. So the work of a stage's members
     changes only at those remainders of the positions where the cuts change.
     """
-    work = PASSES * _work(cuts, costs, len(counts))  # (K, P)
-    whole, rest = np.divmod(cuts.begins[:, None], np.maximum(counts, 1))  # (K + 1, P)
-    even = (work * np.diff(whole, axis=0)).sum(axis=0)
-    more = rest[None, :, :] > rest[:, None, :]  # [member at a remainder, place, stage]
+    work = PASSES * _stage_costs(cuts, costs, len(counts))  # (K, P)
+    quotients, remainders = np.divmod(cuts.begins[:, None], np.maximum(counts, 1))  # (K + 1, P)
+    even = (work * np.diff(quotients, axis=0)).sum(axis=0)
+    more = remainders[None, :, :] > remainders[:, None, :]  # [member at a remainder, place, stage]
     extra = np.diff(more.astype(np.int64), axis=1)  # (K + 1, K, P)
     return (even + np.einsum("jkp,kp->jp", extra, work).max(axis=0)) * (counts > 0)
 
@@ -140,8 +140,10 @@ def drop_replicas(alive: np.ndarray, num_stages: int, costs: Sequence[float], nu
 
     The result is infinite if all pipelines stop.
     """
-    pipelines = int(_whole(alive, num_stages).sum())
-    return PASSES * _slowest(costs, num_stages) * math.ceil(num_micro_batches / pipelines) if pipelines else math.inf
+    pipelines = int(_complete_replicas(alive, num_stages).sum())
+    return (
+        PASSES * _slowest_stage(costs, num_stages) * math.ceil(num_micro_batches / pipelines) if pipelines else math.inf
+    )
 
 
 def reversed_position(number: int, count: int) -> int:
@@ -157,7 +159,7 @@ def reversed_position(number: int, count: int) -> int:
     return position
 
 
-def _work(cuts: Cuts, costs: Sequence[float], num_stages: int) -> np.ndarray:
+def _stage_costs(cuts: Cuts, costs: Sequence[float], num_stages: int) -> np.ndarray:
     """Return the total cost of each stage's layers under each cut, (K, P)."""
     total = np.array(list(accumulate(costs, initial=0.0)))
     return np.diff(total[cuts.bounds], axis=1).reshape(len(cuts.bounds), -1, num_stages).sum(axis=1)
@@ -183,7 +185,7 @@ class SimulatedWork:
     micro_batches: int
     schedule: Schedule
 
-    def filling(self, depth: int, schedule: Schedule) -> float:
+    def bubble(self, depth: int, schedule: Schedule) -> float:
         """Return the time that filling and draining a pipeline of equal stages adds to the load of its members."""
         turns = 1 if schedule is Schedule.SPLIT else 2  # forwards, then gradients of inputs
         return turns * sum(self.profile.costs) * (depth - 1) / depth
@@ -195,7 +197,7 @@ def elaswave(work: SimulatedWork, alive: np.ndarray) -> float:
         return math.inf
     plan = plan_at_scale(alive, work.stages, work.profile, work.micro_batches)
     depth = max(1, sum(len(members) > 0 for members in plan.members))
-    return float(plan.loads.max()) + work.filling(depth, work.schedule)
+    return float(plan.loads.max()) + work.bubble(depth, work.schedule)
 
 
 def oobleck(work: SimulatedWork, alive: np.ndarray) -> float:
@@ -209,15 +211,17 @@ def oobleck(work: SimulatedWork, alive: np.ndarray) -> float:
         if small > len(work.profile.costs) - (larger > 0):
             break
         if small >= work.stages / ROOM:
-            return _templates(work, {small: pipelines - larger, small + 1: larger})
+            return _step_time_of_templates(work, {small: pipelines - larger, small + 1: larger})
     return math.inf
 
 
 def busy(policy: str, work: SimulatedWork, alive: np.ndarray) -> np.ndarray:
     """Return the workers whose failure interrupts a step, (ranks,) bool: all but those that the policy leaves idle."""
     if policy == "torchft":
-        whole = _whole(alive, work.stages)
-        return np.append(np.repeat(whole, work.stages), np.zeros(len(alive) - len(whole) * work.stages, bool))
+        is_complete = _complete_replicas(alive, work.stages)
+        return np.append(
+            np.repeat(is_complete, work.stages), np.zeros(len(alive) - len(is_complete) * work.stages, bool)
+        )
     if policy == "restart":
         return alive & (np.cumsum(alive) <= int(alive.sum()) // work.stages * work.stages)
     return alive
@@ -225,17 +229,19 @@ def busy(policy: str, work: SimulatedWork, alive: np.ndarray) -> np.ndarray:
 
 TIMES: Mapping[str, Callable[[SimulatedWork, np.ndarray], float]] = {
     "elaswave": elaswave,
-    "torchft": lambda work, alive: _replicas(work, int(_whole(alive, work.stages).sum())),
+    "torchft": lambda work, alive: _step_time_of_replicas(work, int(_complete_replicas(alive, work.stages).sum())),
     # peers of a stage share, and stages are as even as can be; under its own schedule
-    "recycle": lambda work, alive: _replicas(replace(work, schedule=Schedule.SPLIT), int(alive.sum()) // work.stages),
+    "recycle": lambda work, alive: _step_time_of_replicas(
+        replace(work, schedule=Schedule.SPLIT), int(alive.sum()) // work.stages
+    ),
     "oobleck": oobleck,
-    "restart": lambda work, alive: _replicas(work, int(alive.sum()) // work.stages),
+    "restart": lambda work, alive: _step_time_of_replicas(work, int(alive.sum()) // work.stages),
 }
 """By policy, the function that returns the time of a step."""
 
 
 @dataclass(slots=True)
-class Periods:
+class StepTimes:
     """A cache of step times, by policy and surviving workers."""
 
     work: SimulatedWork
@@ -253,44 +259,46 @@ class Periods:
         if policy == "elaswave":
             return np.array([alive[stage :: self.work.stages].sum() for stage in range(self.work.stages)]).tobytes()
         if policy == "torchft":
-            return _whole(alive, self.work.stages).sum().tobytes()
+            return _complete_replicas(alive, self.work.stages).sum().tobytes()
         return alive.sum().tobytes()
 
 
-def _whole(alive: np.ndarray, stages: int) -> np.ndarray:
+def _complete_replicas(alive: np.ndarray, stages: int) -> np.ndarray:
     """Return which replicas have all their workers, (D,) bool. Ranks beyond a full grid belong to no replica."""
     return np.logical_and.reduce(alive[: len(alive) // stages * stages].reshape(-1, stages), axis=1)
 
 
-def _replicas(work: SimulatedWork, replicas: int) -> float:
+def _step_time_of_replicas(work: SimulatedWork, replicas: int) -> float:
     """Return the time of a step that so many complete replicas share; infinite if there are none."""
     if not replicas:
         return math.inf
-    busiest = PASSES * _slowest(work.profile.costs, work.stages) * math.ceil(work.micro_batches / replicas)
-    return busiest + work.filling(work.stages, work.schedule)
+    busiest = PASSES * _slowest_stage(work.profile.costs, work.stages) * math.ceil(work.micro_batches / replicas)
+    return busiest + work.bubble(work.stages, work.schedule)
 
 
-def _slowest(costs: Sequence[float], depth: int) -> float:
+def _slowest_stage(costs: Sequence[float], depth: int) -> float:
     """Return the cost of the slowest stage in the best cut into `depth` stages."""
     return max(sum(costs[start:stop]) for start, stop in pairwise(cut(costs, [1.0] * depth)))
 
 
-def _templates(work: SimulatedWork, pipelines: Mapping[int, int]) -> float:
+def _step_time_of_templates(work: SimulatedWork, pipelines: Mapping[int, int]) -> float:
     """Return the time of a step that pipelines of different depths share, as in Oobleck.
 
     Each micro-batch goes to the pipeline that would end first with it. `pipelines` maps a depth to the number of
     pipelines of that depth.
     """
     rows = [
-        (PASSES * _slowest(work.profile.costs, depth), work.filling(depth, work.schedule), count)
+        (PASSES * _slowest_stage(work.profile.costs, depth), work.bubble(depth, work.schedule), count)
         for depth, count in pipelines.items()
         if count
     ]
     even = work.micro_batches / sum(count for _, _, count in rows)
-    turns = range(max(1, math.floor(even / 2)), math.ceil(even * 2) + 2)
+    counts = range(max(1, math.floor(even / 2)), math.ceil(even * 2) + 2)
     # Find the earliest time, of those at which some pipeline ends a micro-batch, by which all are done.
-    for end in sorted({filling + pace * turn for pace, filling, _ in rows for turn in turns}):
-        done = sum(count * max(0, math.floor((end - filling) / pace + 1e-9)) for pace, filling, count in rows)
+    for end in sorted({bubble_s + slowest_s * num_done for slowest_s, bubble_s, _ in rows for num_done in counts}):
+        done = sum(
+            count * max(0, math.floor((end - bubble_s) / slowest_s + 1e-9)) for slowest_s, bubble_s, count in rows
+        )
         if done >= work.micro_batches:
             return end
     return math.inf

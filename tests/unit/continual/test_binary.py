@@ -15,7 +15,7 @@ def fields(*shape: int, seed: int = 0) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("beta", [0.5, 1.0, 3.0])
-def test_the_slope_of_the_divergence_is_its_gradient(beta):
+def test_divergence_slope_is_the_gradient_of_the_divergence(beta):
     field, prior = fields(20).requires_grad_(), fields(20, seed=1)
     (slope,) = torch.autograd.grad(binary.divergence(field, prior, beta), field)
     torch.testing.assert_close(binary.divergence_slope(field.detach(), prior, beta), slope, rtol=1e-10, atol=1e-10)

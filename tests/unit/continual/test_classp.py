@@ -144,7 +144,7 @@ def test_what_is_not_a_number_is_not_hidden_by_the_threshold():
     assert torch.isnan(parameters[0]).tolist() == [True, False, False]
 
 
-def test_a_parameter_without_a_gradient_rests_and_catches_up_with_its_own_first_task():
+def test_a_parameter_without_a_gradient_is_skipped_and_catches_up_with_its_own_first_task():
     parameters = fresh((4, 4))
     optimizer = CLASSP(parameters, lr=0.1, first_task_steps=1)
     parameters[0].grad = torch.ones(4)

@@ -111,7 +111,7 @@ def test_nothing_pulls_before_a_measurement_and_a_later_one_moves_the_anchor(job
     assert ewc.penalty() == 0
 
 
-def test_a_sharded_model_is_pulled_like_a_whole_one_by_the_same_state(job):
+def test_a_sharded_model_is_pulled_like_an_unsharded_one_by_the_same_state(job):
     whole, model = adapted(), adapted()
     ewc = ElasticAdapters(whole, STRENGTH)
     for name, weight in ewc.parameters().items():

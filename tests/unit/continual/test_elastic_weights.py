@@ -118,7 +118,7 @@ def test_beside_adamw_it_trains_what_the_papers_penalty_in_the_loss_trains(job, 
 
 
 @pytest.mark.parametrize("shards", [False, True], ids=["whole", "sharded"])
-def test_springs_of_bfloat16_weights_are_float32_also_when_they_are_loaded(job, shards):
+def test_importances_of_bfloat16_weights_are_float32_also_when_they_are_loaded(job, shards):
     model = Tied().bfloat16()
     model = sharded(model) if shards else model
     ewc = ElasticWeights(model, STRENGTH)

@@ -40,14 +40,14 @@ def separate(weights, tasks: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("tasks", [1, 2, 5])
-def test_collapsed_springs_are_the_separate_ones(tasks):
+def test_merged_penalty_terms_are_the_separate_ones(tasks):
     ewc, weights, others = after(tasks), draw(50), draw(51)
     theirs = separate(weights, tasks) - separate(others, tasks)  # what they hold against each other moves nothing
     torch.testing.assert_close(ewc.penalty(weights) - ewc.penalty(others), theirs)
 
 
 @pytest.mark.parametrize("options", [{}, {"online": True}])
-def test_the_pull_is_the_penaltys_gradient(options):
+def test_what_pull_adds_is_the_penaltys_gradient(options):
     ewc = after(3, **options)
     parameters = {name: nn.Parameter(value) for name, value in draw(50).items()}
     ewc.penalty(parameters).backward()

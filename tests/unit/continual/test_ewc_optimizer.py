@@ -8,7 +8,7 @@ from support.optimizing import check_moved_shard, fresh, gradients, train
 from support.rules import decaying
 from torch import nn
 
-from elaswave.continual.ewc import EWC, ElasticSGD, estimated_steps
+from elaswave.continual.ewc import EWC, ElasticSGD, fisher_steps_so_far
 from elaswave.state.zero.schema import MASTER
 
 ENDS = (4, 9)
@@ -29,7 +29,7 @@ def by_plain_ewc(steps, online, measured=()):
 
 
 @pytest.mark.parametrize("online", [False, True])
-def test_its_springs_are_those_of_elastic_weight_consolidation(online):
+def test_its_importances_and_anchors_are_those_of_elastic_weight_consolidation(online):
     ours, steps = fresh(), gradients(12, 14)
     train(ours, steps, ElasticSGD([ours], online=online, **OPTIONS))
     torch.testing.assert_close(ours, by_plain_ewc(steps, online), rtol=1e-5, atol=1e-6)
@@ -46,11 +46,11 @@ def test_before_the_first_end_it_is_plain_descent():
     ("fisher_steps", "expected"), [(3, [0, 1, 2, 3, 0, 0, 1, 2, 3, 0]), (100, [1, 2, 3, 4, 1, 2, 3, 4, 5, 0])]
 )
 def test_importance_is_summed_over_the_last_steps_of_a_task(fisher_steps, expected):
-    assert [estimated_steps(step, ENDS, fisher_steps) for step in range(1, 11)] == expected
+    assert [fisher_steps_so_far(step, ENDS, fisher_steps) for step in range(1, 11)] == expected
 
 
 @pytest.mark.parametrize("online", [False, True])
-def test_measured_steps_move_nothing_and_moor_where_the_task_ended(online):
+def test_measured_steps_move_nothing_and_anchor_where_the_task_ended(online):
     ours, steps = fresh(), gradients(12, 14)
     optimizer = ElasticSGD([ours], online=online, per_sample=True, **OPTIONS)
     measured = [step for step in range(1, 15) if optimizer.measures(step)]

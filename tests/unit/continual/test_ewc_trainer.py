@@ -52,7 +52,7 @@ def test_importances_are_those_of_single_samples_whatever_the_batches_and_the_cl
     assert not [*tmp_path.glob("checkpoint-*")]
 
 
-def test_it_trains_what_the_penalty_in_the_loss_trains_and_its_checkpoints_have_the_springs(tmp_path):
+def test_it_trains_what_the_penalty_in_the_loss_trains_and_its_checkpoints_have_the_importances(tmp_path):
     def without_dropout():
         model, tasks = language_model()
         for module in model.modules():
@@ -112,7 +112,7 @@ def test_a_trainer_of_trl_measures_by_its_own_loss_and_counts_no_tokens_for_that
     assert trainer.ewc.penalty() > 0
 
 
-def test_the_springs_of_another_model_are_refused(tmp_path):
+def test_the_importances_of_another_model_are_refused(tmp_path):
     model, (data, _, _) = language_model()
     with pytest.raises(ConfigError, match="another model"):
         trainer_of(model, data, tmp_path, ElasticWeights(copy.deepcopy(model), STRENGTH)).train()

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from elaswave.continual.gem import RIDGE, EpisodicMemory, nearest_multiples
-from elaswave.lab.bench.continual_learning.perceptrons import initial, logits, loss_of
+from elaswave.lab.bench.continual_learning.perceptrons import initial_weights, logits, loss_of
 
 pytest.importorskip("scipy")
 TASKS, SAMPLES, FEATURES, CLASSES = 4, 9, 12, 5
@@ -19,7 +19,7 @@ def remembered(margin, hidden=(7, 6)):
     memory = EpisodicMemory(margin)
     for samples, classes in zip(x, y, strict=True):
         memory.remember(samples[0], classes[0])
-    return initial([1], (FEATURES, *hidden, CLASSES)), x, y, memory
+    return initial_weights([1], (FEATURES, *hidden, CLASSES)), x, y, memory
 
 
 def by_autograd(weights, x, y):
@@ -58,7 +58,7 @@ def test_multiples_meet_the_conditions_of_the_optimum(margin):
     assert slope[~is_free].min() > 0
 
 
-def test_only_a_gradient_that_harms_an_earlier_task_is_changed():
+def test_only_a_gradient_that_conflicts_with_an_earlier_task_is_changed():
     weights, x, y, memory = remembered(0.5)
     earlier = by_autograd(weights, x, y)
     harmless = torch.linalg.pinv(earlier) @ torch.ones(TASKS)

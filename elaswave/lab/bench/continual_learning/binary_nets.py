@@ -19,8 +19,8 @@ from torch.nn import functional
 from elaswave.continual import binary
 from elaswave.continual.binary import FieldAdam, beta_at, preactivation
 from elaswave.continual.tasks import Stream, Task
-from elaswave.lab.bench.continual import Experiment, judged
-from elaswave.lab.bench.continual_learning.perceptrons import Learner, Run, descend, follow, loss_of
+from elaswave.lab.bench.continual import Experiment, score_contenders
+from elaswave.lab.bench.continual_learning.perceptrons import Learner, Run, loss_of, optimizer_step, train_on_tasks
 from elaswave.lab.bench.harness.result import at_least, at_most, summary
 
 BATCH = 64
@@ -31,7 +31,7 @@ GREY = 0.3  # about the mean of the digits' pixels; binarised nets see what is a
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fields:
+class VariationalSettings:
     """The settings of a variational net with binary weights.
 
     `divergence`: penalize the divergence from the step before, as in the paper. `annealed`: the inverse temperature
@@ -44,7 +44,7 @@ class Fields:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Binarised:
+class BinarisedSettings:
     """The settings of a net that uses only the signs of its hidden weights. `metaplasticity` is m; 0 means none."""
 
     lr: float
@@ -56,32 +56,36 @@ ANNEALED = "variational, no divergence"
 FREE = "variational, no divergence or annealing"
 BINARISED = "binarised"
 METAPLASTIC = "binarised, metaplastic"
-SETTINGS: Mapping[str, Fields | Binarised] = {
-    VARIATIONAL: Fields(lr=0.01),
-    ANNEALED: Fields(lr=0.01, divergence=False),
-    FREE: Fields(lr=0.01, divergence=False, annealed=False),
-    BINARISED: Binarised(lr=0.005),
-    METAPLASTIC: Binarised(lr=0.005, metaplasticity=14.0),
+SETTINGS: Mapping[str, VariationalSettings | BinarisedSettings] = {
+    VARIATIONAL: VariationalSettings(lr=0.01),
+    ANNEALED: VariationalSettings(lr=0.01, divergence=False),
+    FREE: VariationalSettings(lr=0.01, divergence=False, annealed=False),
+    BINARISED: BinarisedSettings(lr=0.005),
+    METAPLASTIC: BinarisedSettings(lr=0.005, metaplasticity=14.0),
 }
 
 
-def train(stream: Stream, setting: Fields | Binarised, seeds: Sequence[int], epochs: int = EPOCHS) -> list[Run]:
+def train(
+    stream: Stream, setting: VariationalSettings | BinarisedSettings, seeds: Sequence[int], epochs: int = EPOCHS
+) -> list[Run]:
     """Train a net of binary weights on the stream's tasks for each seed, and return each seed's accuracies."""
 
-    def make(tasks: list[Task]) -> Learner:
+    def make_learner(tasks: list[Task]) -> Learner:
         widths = (tasks[0].train_x.shape[2], *HIDDEN, stream.classes)
-        if isinstance(setting, Binarised):
+        if isinstance(setting, BinarisedSettings):
             return BinarisedNets(setting, seeds, widths)
         steps = epochs * sum(task.train_x.shape[1] // BATCH for task in tasks)
-        return FieldNets(setting, seeds, widths, steps)
+        return VariationalNets(setting, seeds, widths, steps)
 
-    return follow(stream, seeds, make, batch=BATCH, epochs=epochs)
+    return train_on_tasks(stream, seeds, make_learner, batch=BATCH, epochs=epochs)
 
 
-class FieldNets:
+class VariationalNets:
     """Variational nets with binary weights, one lane per seed, whose fields are trained by `FieldAdam`."""
 
-    def __init__(self, setting: Fields, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any) -> None:
+    def __init__(
+        self, setting: VariationalSettings, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any
+    ) -> None:
         """Initialize one net per seed, and the optimizer. A "field" is the real number whose sign is a binary weight.
 
         `prior` has further options of `FieldAdam`; by default it penalizes the divergence from the previous step.
@@ -103,7 +107,7 @@ class FieldNets:
             noise = torch.stack([torch.randn(shape, generator=generator) for generator in self._noise])
             x = preactivation(x, field, beta, noise)
             x = x.relu() if layer + 1 < len(self._fields) else x
-        descend(self._optimizer, loss_of(x, y))
+        optimizer_step(self._optimizer, loss_of(x, y))
 
     def end_task(self, task: Task) -> None:
         """Do nothing, as the fields hold all that has been learned."""
@@ -119,14 +123,14 @@ class FieldNets:
 class BinarisedNets:
     """Binarised nets, one lane per seed: weights and activations are signs, and each batch is normalized by itself."""
 
-    def __init__(self, setting: Binarised, seeds: Sequence[int], widths: Sequence[int]) -> None:
+    def __init__(self, setting: BinarisedSettings, seeds: Sequence[int], widths: Sequence[int]) -> None:
         drawn = _random_layers(seeds, widths, torch.rand)
         self._setting = setting
         self._weights = [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]  # uniform within ±0.05
         self._optimizer = MetaplasticAdam(self._weights, setting.lr, setting.metaplasticity)
 
     def learn(self, x: Tensor, y: Tensor) -> None:
-        descend(self._optimizer, loss_of(self.logits(x), y))
+        optimizer_step(self._optimizer, loss_of(self.logits(x), y))
 
     def end_task(self, task: Task) -> None:
         """Reset the optimizer's moments. Only the sizes of the hidden weights remember earlier tasks."""
@@ -162,17 +166,17 @@ class MetaplasticAdam(torch.optim.Adam):
             weight.copy_(old + torch.where(change * old < 0, damping * change, change))
 
 
-def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Experiment:
+def nets_experiment(stream: Stream, seeds: Sequence[int]) -> Experiment:
     """Train all binary nets of `SETTINGS` on a stream of tasks, and return their figures and targets."""
     runs = {name: train(stream, setting, seeds) for name, setting in SETTINGS.items()}
     about = f"{stream.about} Every weight is 1 or -1."
-    part, leads = judged("binary weights", about, SETTINGS, runs, VARIATIONAL, epochs=EPOCHS)
-    over = "binary weights: variational ahead of"
-    part.targets += [
-        at_least(f"{over} binarised, points", leads[BINARISED], 20),
-        at_least(f"{over} the same without divergence and annealing, points", leads[FREE], 7),
+    experiment, leads = score_contenders("binary weights", about, SETTINGS, runs, VARIATIONAL, epochs=EPOCHS)
+    prefix = "binary weights: variational ahead of"
+    experiment.targets += [
+        at_least(f"{prefix} binarised, points", leads[BINARISED], 20),
+        at_least(f"{prefix} the same without divergence and annealing, points", leads[FREE], 7),
     ]
-    return part
+    return experiment
 
 
 def _random_layers(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tensor]) -> list[nn.Parameter]:
@@ -198,7 +202,7 @@ def _straight_through(soft: Tensor, hard: Tensor) -> Tensor:
 FIRST_ALPHA = 2.0
 LR = 1e-2
 WEIGHT_DECAY = 5e-4
-APART_MAX = 0.04
+THEORY_GAP_MAX = 0.04
 PROTECTED_MIN = 0.04
 BETA = 20.0  # inverse temperature at which the paper solves its equations
 THEORY = {
@@ -246,24 +250,24 @@ def run(
     by_cell = {}
     cells = list(cells)
     for alpha in sorted({alpha for _, alpha in cells}):
-        chosen = [similarity for similarity, other in cells if other == alpha]
-        second_teachers = torch.cat([_similar_teachers(teacher, similarity, generator) for similarity in chosen])
-        first_teachers = teacher.repeat(len(chosen), 1)
-        prior = learned.repeat(len(chosen), 1)
+        similarities = [similarity for similarity, other in cells if other == alpha]
+        second_teachers = torch.cat([_similar_teachers(teacher, similarity, generator) for similarity in similarities])
+        first_teachers = teacher.repeat(len(similarities), 1)
+        prior = learned.repeat(len(similarities), 1)
         x, y = _patterns(second_teachers, alpha, generator)
-        penalized, free = (_learn(prior, prior, x, y, gamma, scale.second_steps) for gamma in (1.0, 0.0))
+        penalized, unpenalized = (_learn(prior, prior, x, y, gamma, scale.second_steps) for gamma in (1.0, 0.0))
         errors = [
             binary.generalisation_error(*pair)
-            for pair in ((penalized, first_teachers), (free, first_teachers), (penalized, second_teachers))
+            for pair in ((penalized, first_teachers), (unpenalized, first_teachers), (penalized, second_teachers))
         ]
-        lanes = zip(*(error.view(-1, scale.runs).tolist() for error in errors), strict=True)
-        for similarity, (first, without, second) in zip(chosen, lanes, strict=True):
+        errors_by_cell = zip(*(error.view(-1, scale.runs).tolist() for error in errors), strict=True)
+        for similarity, (first, first_unpenalized, second) in zip(similarities, errors_by_cell, strict=True):
             theory = THEORY[similarity, alpha]
             by_cell[similarity, alpha] = {
                 "first_error": first,
                 "first_error_in_theory": [theory[0]],
                 "first_error_in_theory_as_published": [theory[2]],
-                "first_error_without_divergence": without,
+                "first_error_without_divergence": first_unpenalized,
                 "second_error": second,
                 "second_error_in_theory": [theory[1]],
                 "second_error_in_theory_as_published": [theory[3]],
@@ -271,12 +275,12 @@ def run(
     return by_cell
 
 
-def part_on_teachers(seed: int, scale: Scale) -> Experiment:
+def teachers_experiment(seed: int, scale: Scale) -> Experiment:
     """Run the experiment with two teachers, and return its errors compared with those that theory predicts."""
     by_cell = run(seed, scale)
     means = [{name: fmean(values) for name, values in errors.items()} for errors in by_cell.values()]
 
-    def apart(theory: str) -> float:
+    def largest_gap(theory: str) -> float:
         """Return the largest gap between a measured mean error and the prediction of this `theory`, over all cells."""
         errors = "first_error", "second_error"
         return max(abs(cell[error] - cell[f"{error}_in_{theory}"]) for cell in means for error in errors)
@@ -285,15 +289,18 @@ def part_on_teachers(seed: int, scale: Scale) -> Experiment:
     name = "two teachers"
     published = "theory_as_published"
     cells = {
-        f"{name}: alike by {like:g}, {alpha:g} patterns per weight": cell for (like, alpha), cell in by_cell.items()
+        f"{name}: alike by {overlap:g}, {alpha:g} patterns per weight": cell
+        for (overlap, alpha), cell in by_cell.items()
     }
     return Experiment(
         bench=name,
         about="A perceptron of binary weights learns from one teacher, then from another; theory foretells its errors.",
         contenders=summary(cells),
         targets=[
-            at_most(f"{name}: mean error apart from theory, worst cell", apart("theory"), APART_MAX),
-            at_most(f"{name}: the same with theory at beta = {BETA:g}, as published", apart(published), APART_MAX),
+            at_most(f"{name}: mean error apart from theory, worst cell", largest_gap("theory"), THEORY_GAP_MAX),
+            at_most(
+                f"{name}: the same with theory at beta = {BETA:g}, as published", largest_gap(published), THEORY_GAP_MAX
+            ),
             at_least(f"{name}: what the divergence takes off the first error, worst cell", protected, PROTECTED_MIN),
         ],
         config={"seed": seed, **asdict(scale)},
@@ -323,12 +330,12 @@ def _signs(shape: tuple[int, ...], generator: torch.Generator) -> Tensor:
 
 def _similar_teachers(teacher: Tensor, similarity: float, generator: torch.Generator) -> Tensor:
     """Draw teachers whose mean overlap with the given ones is `similarity`."""
-    kept = torch.rand(teacher.shape, generator=generator) < (1 + similarity) / 2
-    return torch.where(kept, teacher, -teacher)
+    keeps_sign = torch.rand(teacher.shape, generator=generator) < (1 + similarity) / 2
+    return torch.where(keeps_sign, teacher, -teacher)
 
 
 def _patterns(teacher: Tensor, alpha: float, generator: torch.Generator) -> tuple[Tensor, Tensor]:
     """Draw `alpha` random patterns per weight, and return them with the teacher's labels."""
-    lanes, width = teacher.shape
-    x = _signs((lanes, int(alpha * width), width), generator)
+    num_runs, width = teacher.shape
+    x = _signs((num_runs, int(alpha * width), width), generator)
     return x, ((teacher[:, None] @ x.mT)[:, 0] + 0.5).sign()  # the 0.5 labels a sum of zero as +1

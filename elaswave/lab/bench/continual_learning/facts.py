@@ -24,7 +24,7 @@ from torch.nn import functional
 from elaswave.continual.classp import CLASSP
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual import Experiment
-from elaswave.lab.bench.harness.result import Target, at_least, at_most, gathered, summary
+from elaswave.lab.bench.harness.result import Target, at_least, at_most, summary, values_by_contender
 
 MODEL = "distilbert/distilgpt2"
 TARGET = "c_attn"  # queries, keys and values: PEFT's default for this model
@@ -86,7 +86,7 @@ it grew by 10 % at a rate of 0.03, and at 0.1 by 12 %, or by 46 % with a thresho
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Memory:
+class OldTaskStatistics:
     """What the methods know of the old task: statistics of single texts' gradients, by the name of a matrix."""
 
     fisher: Mapping[str, Tensor]  # means of squares
@@ -94,7 +94,7 @@ class Memory:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lesson:
+class FactBatch:
     """The facts of one seed, as prompts that are padded on the left, and the one token that answers each."""
 
     inputs: Mapping[str, Tensor]
@@ -114,14 +114,14 @@ def draw_facts(seed: int, count: int, *, for_tuning: bool) -> list[tuple[str, st
     return facts
 
 
-def make_lesson(tokenizer: Any, facts: Sequence[tuple[str, str]]) -> Lesson:
+def make_fact_batch(tokenizer: Any, facts: Sequence[tuple[str, str]]) -> FactBatch:
     """Tokenize (prompt, answer) pairs into one left-padded batch, with each answer's first token as the target."""
     prompts = tokenizer([prompt for prompt, _ in facts], padding=True, padding_side="left", return_tensors="pt")
     mask = prompts["attention_mask"]
     positions = (mask.cumsum(1) - 1).clamp(min=0)
     answers = [tokenizer(answer)["input_ids"][0] for _, answer in facts]
     inputs = {"input_ids": prompts["input_ids"], "attention_mask": mask, "position_ids": positions}
-    return Lesson(inputs=inputs, answers=torch.tensor(answers))
+    return FactBatch(inputs=inputs, answers=torch.tensor(answers))
 
 
 def paragraphs(*, for_tuning: bool) -> list[str]:
@@ -151,7 +151,7 @@ def perplexity(model: nn.Module, texts: Tensor) -> float:
     return math.exp(sum(float(text_loss(model, part)) * len(part) for part in texts.split(16)) / len(texts))
 
 
-def own_texts(model: Any, scale: Scale) -> Tensor:
+def sample_texts(model: Any, scale: Scale) -> Tensor:
     """Sample (texts, length) tokens from the model's own distribution, on which the Fisher information is defined."""
     start = torch.full((scale.own_texts, 1), model.config.bos_token_id)
     with torch.random.fork_rng(devices=[]):
@@ -164,7 +164,7 @@ def _matrices(model: nn.Module) -> dict[str, nn.Parameter]:
     return {name: weight for name, weight in model.named_parameters() if name.endswith(f"{TARGET}.weight")}
 
 
-def remember(model: nn.Module, texts: Tensor) -> Memory:
+def measure_importances(model: nn.Module, texts: Tensor) -> OldTaskStatistics:
     """Measure the importances of the target matrices from the gradients of single texts, then freeze the model."""
     matrices = {name: weight.requires_grad_() for name, weight in _matrices(model).items()}
     fisher = {name: torch.zeros_like(weight) for name, weight in matrices.items()}
@@ -175,13 +175,15 @@ def remember(model: nn.Module, texts: Tensor) -> Memory:
             fisher[name].addcmul_(gradient, gradient, value=1 / len(texts))
             sums[name].add_(gradient.abs())
     model.requires_grad_(False)
-    return Memory(fisher=fisher, sums=sums)
+    return OldTaskStatistics(fisher=fisher, sums=sums)
 
 
-def learn(model: Any, memory: Memory, lesson: Lesson, setting: Setting, steps_max: int) -> dict[str, float]:
+def learn(
+    model: Any, statistics: OldTaskStatistics, fact_batch: FactBatch, setting: Setting, steps_max: int
+) -> dict[str, float]:
     """Train the model in place until it knows the lesson's facts, or for `steps_max` steps; return accuracy and steps.
 
-    Each step has all facts and no dropout. `memory` has the weights' importances, by which EWC and CLASSP protect what
+    Each step has all facts and no dropout. `statistics` has the weights' importances, by which EWC and CLASSP protect what
     the model knew before.
     """
     from peft import LoraConfig, inject_adapter_in_model
@@ -194,7 +196,7 @@ def learn(model: Any, memory: Memory, lesson: Lesson, setting: Setting, steps_ma
         trained = [weight.requires_grad_() for weight in matrices.values()]
         optimizer = CLASSP(trained, setting.lr)
         for name, weight in matrices.items():
-            optimizer.state[weight]["grad_sum"].copy_(memory.sums[name])
+            optimizer.state[weight]["grad_sum"].copy_(statistics.sums[name])
     else:
         inject_adapter_in_model(
             LoraConfig(r=RANK, lora_alpha=ALPHA, target_modules=[TARGET], fan_in_fan_out=True), model
@@ -204,16 +206,16 @@ def learn(model: Any, memory: Memory, lesson: Lesson, setting: Setting, steps_ma
     if setting.strength:
         ewc = ElasticAdapters(model, setting.strength)
         for name, weight in ewc.parameters().items():
-            ewc.add(name, weight, memory.fisher[name.replace(".base_layer", "")])
+            ewc.add(name, weight, statistics.fisher[name.replace(".base_layer", "")])
     model.eval()
     steps = 0
     while True:
-        logits = lesson.logits(model)
-        accuracy = float((logits.argmax(1) == lesson.answers).double().mean())
+        logits = fact_batch.logits(model)
+        accuracy = float((logits.argmax(1) == fact_batch.answers).double().mean())
         if accuracy == 1 or steps == steps_max:
             return {"new_accuracy": accuracy, "steps": steps}
         optimizer.zero_grad()
-        functional.cross_entropy(logits, lesson.answers).backward()
+        functional.cross_entropy(logits, fact_batch.answers).backward()
         if ewc is not None:
             ewc.pull()  # before clipping, as the paper has the penalty in its loss
         nn.utils.clip_grad_norm_(trained, CLIP_NORM)
@@ -245,17 +247,17 @@ def run(
     A seed draws the facts and the adapters' initial values.
     """
     base, tokenizer = load()
-    memory = remember(base, own_texts(base, scale))
+    statistics = measure_importances(base, sample_texts(base, scale))
     texts = held_out(tokenizer, scale, for_tuning=for_tuning)
     before = perplexity(base, texts)
     runs = []
     for seed in seeds:
-        lesson = make_lesson(tokenizer, draw_facts(seed, scale.facts, for_tuning=for_tuning))
+        fact_batch = make_fact_batch(tokenizer, draw_facts(seed, scale.facts, for_tuning=for_tuning))
         runs.append({})
         for name, setting in settings.items():
             model = copy.deepcopy(base)
             torch.manual_seed(seed)
-            figures = learn(model, memory, lesson, setting, scale.steps_max)
+            figures = learn(model, statistics, fact_batch, setting, scale.steps_max)
             after = perplexity(model, texts)
             runs[-1][name] = figures | {
                 "old_perplexity": after,
@@ -270,7 +272,7 @@ def part(seeds: Sequence[int], scale: Scale) -> Experiment:
     return Experiment(
         bench="facts",
         about=f"{MODEL} learns {scale.facts} invented facts, and then reads text that it has not been trained on here.",
-        contenders=summary({f"facts: {name}": figures for name, figures in gathered(runs).items()}),
+        contenders=summary({f"facts: {name}": figures for name, figures in values_by_contender(runs).items()}),
         targets=targets(runs),
         notes=[
             "facts: each contender stops when it completes all prompts that it was taught; perplexity is that of prose"

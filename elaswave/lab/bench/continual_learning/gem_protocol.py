@@ -23,15 +23,15 @@ from elaswave.continual.binary import FieldAdam
 from elaswave.continual.ewc import EWC, mean_squares
 from elaswave.continual.gem import EpisodicMemory
 from elaswave.continual.tasks import CLASSES, Stream, Task
-from elaswave.lab.bench.continual import Experiment, judged
+from elaswave.lab.bench.continual import Experiment, score_contenders
 from elaswave.lab.bench.continual_learning import binary_nets, perceptrons
-from elaswave.lab.bench.continual_learning.perceptrons import Learner, Run, Setting, follow, logits, loss_of
+from elaswave.lab.bench.continual_learning.perceptrons import Learner, Run, Setting, logits, loss_of, train_on_tasks
 from elaswave.lab.bench.harness.result import PROGRESS, at_most, spread
 
 BATCH = 10
 WIDTHS = (mnist.PIXELS, 100, 100, CLASSES)
 STEPS_PER_TASK = mnist.TRAIN_IMAGES // BATCH
-POINTS_APART_MAX = 3
+GAP_POINTS_MAX = 3
 TUNING_SEEDS = range(2)
 TUNING_FACTOR = 3.0  # a drawn setting has up to this multiple of each known number, or this fraction
 
@@ -135,17 +135,17 @@ def part(name: str, seeds: Sequence[int], draws: int, tasks: int = mnist.TASKS) 
         methods |= {contender: _tuned(benchmark, contender, draws, tasks) for contender in TUNED}
     runs: dict[str, list[Run]] = {contender: [] for contender in methods}
     for seed in seeds:  # one at a time: the tasks of a seed take 125 MB, and its weights fit into a core's cache
-        PROGRESS.tell(f"{name}: seed {seed}")
+        PROGRESS.report(f"{name}: seed {seed}")
         stream = mnist.stream(benchmark.pixel_map, seed, tasks)
         for contender, method in methods.items():
             runs[contender].append(train(stream, method, seed))
-    result, _ = judged(name, benchmark.about, methods, runs, CLASSP, published=dict(benchmark.published))
+    result, _ = score_contenders(name, benchmark.about, methods, runs, CLASSP, published=dict(benchmark.published))
     for contender, method in methods.items():
         result.contenders[f"{name}: {contender}"]["state_multiple"] = spread(state_multiple(method, tasks))
     for contender, published in benchmark.published.items():
-        apart = abs(100 * result.accuracies[contender].mean - published)
+        gap_points = abs(100 * result.accuracies[contender].mean - published)
         target = f"{name}: {contender} apart from the published {published:.1f}, points"
-        result.targets.append(at_most(target, apart, POINTS_APART_MAX))
+        result.targets.append(at_most(target, gap_points, GAP_POINTS_MAX))
     result.notes.append(
         f"{name}: tasks share 4,000 images and are tested on 1,000; the published figures (MER, table 1) are of"
         " 60,000 and 10,000, and of batches of one image"
@@ -159,23 +159,23 @@ def train(stream: list[Task], method: Method, seed: int) -> Run:
     def make(tasks: list[Task]) -> Learner:
         return learner(method, seed, len(tasks))
 
-    return follow(Stream(make=lambda _: stream), [seed], make, batch=BATCH, epochs=1)[0]
+    return train_on_tasks(Stream(make=lambda _: stream), [seed], make, batch=BATCH, epochs=1)[0]
 
 
 def learner(method: Method, seed: int, tasks: int) -> Learner:
     """Build the learner that the type of `method` stands for, for a stream of `tasks` tasks."""
     match method:
         case Setting():
-            return perceptrons.Perceptrons(method, initial(seed), STEPS_PER_TASK)
+            return perceptrons.Perceptrons(method, initial_weights(seed), STEPS_PER_TASK)
         case BatchEwc():
-            return BatchEwcLearner(method, initial(seed))
+            return BatchEwcLearner(method, initial_weights(seed))
         case Gem():
-            return GemLearner(method, initial(seed))
+            return GemLearner(method, initial_weights(seed))
         case BinaryWeights():
             steps = tasks * STEPS_PER_TASK
-            fields = binary_nets.Fields(lr=method.lr, annealed=method.annealed)
+            fields = binary_nets.VariationalSettings(lr=method.lr, annealed=method.annealed)
             task_ends = range(STEPS_PER_TASK, steps, STEPS_PER_TASK)
-            return binary_nets.FieldNets(
+            return binary_nets.VariationalNets(
                 fields, [seed], WIDTHS, steps, strength=method.strength, by_step=False, task_ends=task_ends
             )
 
@@ -188,23 +188,23 @@ def state_multiple(method: Method, tasks: int) -> float:
         case BatchEwc():
             return 2 * (tasks - 1)  # an anchor and an importance for each earlier task
         case Gem():
-            weights = sum((inner + 1) * outer for inner, outer in pairwise(WIDTHS))
+            weights = sum((fan_in + 1) * fan_out for fan_in, fan_out in pairwise(WIDTHS))
             return (tasks - 1) * method.images * mnist.PIXELS / weights
         case BinaryWeights():
             return len(FieldAdam.state_names)
 
 
-def initial(seed: int) -> dict[str, nn.Parameter]:
+def initial_weights(seed: int) -> dict[str, nn.Parameter]:
     """Return one perceptron's initial weights as in GEM's repository: Glorot's uniform ones, and biases of zero.
 
     Each tensor has a first dimension of size 1, as learners expect one for seeds.
     """
     generator = torch.Generator().manual_seed(seed)
     weights = {}
-    for layer, (inner, outer) in enumerate(pairwise(WIDTHS)):
-        drawn = nn.init.xavier_uniform_(torch.empty(inner, outer), generator=generator)
+    for layer, (fan_in, fan_out) in enumerate(pairwise(WIDTHS)):
+        drawn = nn.init.xavier_uniform_(torch.empty(fan_in, fan_out), generator=generator)
         weights[f"weight_{layer}"] = nn.Parameter(drawn[None])
-        weights[f"bias_{layer}"] = nn.Parameter(torch.zeros(1, 1, outer))
+        weights[f"bias_{layer}"] = nn.Parameter(torch.zeros(1, 1, fan_out))
     return weights
 
 

@@ -19,7 +19,7 @@ from elaswave.continual.ewc import mean_squares
 from elaswave.engines.pipeline.models.build import adapt, penalty
 from elaswave.engines.pipeline.models.transformer import GPT
 from elaswave.lab.bench.continual import Experiment
-from elaswave.lab.bench.harness.result import Target, at_least, at_most, gathered, summary
+from elaswave.lab.bench.harness.result import Target, at_least, at_most, summary, values_by_contender
 
 ROWS = 256
 VOCABULARY = 32
@@ -42,7 +42,7 @@ first `WARM_UP` share of steps, and then falls linearly to zero. Adapters that a
 lower or a constant one, some seeds leave the new source half learned, whatever the strength. Free adapters fall apart
 at that rate, so they are shown at a rate of their own too."""
 FULL_LR = 1e-3
-UNHELD = "LoRA, at the rate of EWC-LoRA"
+UNREGULARIZED = "LoRA, at the rate of EWC-LoRA"
 
 Batch = tuple[Tensor, Tensor]  # (batch, length) tokens, and (batch, length) weights of the tokens as targets
 
@@ -101,7 +101,7 @@ def part(seeds: Sequence[int], scale: Scale) -> Experiment:
     return Experiment(
         bench="language",
         about="A small language model that knows one source learns another, and is then asked about both.",
-        contenders=summary({f"language: {name}": metrics for name, metrics in gathered(runs).items()}),
+        contenders=summary({f"language: {name}": metrics for name, metrics in values_by_contender(runs).items()}),
         targets=targets(runs),
         config={"seeds": list(seeds), "ewc_strength": EWC_STRENGTH, "ewc_lr": EWC_LR, "lora_lr": LORA_LR},
     )
@@ -110,15 +110,15 @@ def part(seeds: Sequence[int], scale: Scale) -> Experiment:
 def targets(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
     """Return the targets that EWC-LoRA keeps its perplexity on the old source low, and still learns the new one."""
 
-    def over(other: str) -> float:
+    def perplexity_ratio(other: str) -> float:
         """Return EWC-LoRA's perplexity on the old source divided by that of `other`, for the worst seed."""
         return max(seed_run["EWC-LoRA"]["old_perplexity"] / seed_run[other]["old_perplexity"] for seed_run in runs)
 
     accuracy = min(seed_run["EWC-LoRA"]["new_accuracy"] for seed_run in runs)
     return [
-        at_most("language: EWC-LoRA's old perplexity over the base model's, worst seed", over("base"), 2),
-        at_most("language: the same over that of LoRA at the same rate", over(UNHELD), 0.2),
-        at_most("language: the same over that of LoRA at a rate of its own", over("LoRA"), 0.2),
+        at_most("language: EWC-LoRA's old perplexity over the base model's, worst seed", perplexity_ratio("base"), 2),
+        at_most("language: the same over that of LoRA at the same rate", perplexity_ratio(UNREGULARIZED), 0.2),
+        at_most("language: the same over that of LoRA at a rate of its own", perplexity_ratio("LoRA"), 0.2),
         at_least("language: EWC-LoRA's new accuracy, worst seed", accuracy, 0.80),
     ]
 
@@ -134,10 +134,10 @@ def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
     _train(base, sources.old, scale.pretraining_steps, scale.pretraining_batch, 3e-3)
     tests = sources.old(scale.test_samples), sources.new(2 * scale.test_samples)
     sequences = zip(*(part.split(1) for part in sources.old(scale.fisher_samples)), strict=True)
-    losses = (_loss(base(tokens[:, :-1]), tokens, chosen) for tokens, chosen in sequences)
+    losses = (_loss(base(tokens[:, :-1]), tokens, target_weights) for tokens, target_weights in sequences)
     fisher = mean_squares(dict(base.named_parameters()), losses)
 
-    def learned(lr: float, strength: float | None = None) -> dict[str, float]:
+    def adapt_and_evaluate(lr: float, strength: float | None = None) -> dict[str, float]:
         """Train a copy of the base model on the new source, and return its scores.
 
         With a `strength`, which may be 0, adapters are trained and held back by it; without one, all weights are
@@ -150,15 +150,15 @@ def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
             regularizer = partial(penalty, adapters, fisher, strength) if strength else None
         steps = scale.adaptation_steps
         batch = scale.adaptation_batch
-        _train(model, Sources(seed).new, steps, batch, lr, regularizer, falling=strength is not None)
-        return _judge(model, tests)
+        _train(model, Sources(seed).new, steps, batch, lr, regularizer, decays_lr=strength is not None)
+        return _evaluate(model, tests)
 
     return {
-        "base": _judge(base, tests),
-        "LoRA": learned(LORA_LR, 0.0),
-        UNHELD: learned(EWC_LR, 0.0),
-        "EWC-LoRA": learned(EWC_LR, EWC_STRENGTH),
-        "all weights": learned(FULL_LR),
+        "base": _evaluate(base, tests),
+        "LoRA": adapt_and_evaluate(LORA_LR, 0.0),
+        UNREGULARIZED: adapt_and_evaluate(EWC_LR, 0.0),
+        "EWC-LoRA": adapt_and_evaluate(EWC_LR, EWC_STRENGTH),
+        "all weights": adapt_and_evaluate(FULL_LR),
     }
 
 
@@ -182,16 +182,16 @@ def _train(
     lr: float,
     regularizer: Callable[[], Tensor] | None = None,
     *,
-    falling: bool = False,
+    decays_lr: bool = False,
 ) -> None:
     """Train the model's unfrozen weights with AdamW on batches from `source`, adding `regularizer()` to the loss.
 
-    With `falling`, the learning rate warms up and then falls linearly to zero.
+    With `decays_lr`, the learning rate warms up and then falls linearly to zero.
     """
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr)
     for step in range(steps):
-        if falling:
+        if decays_lr:
             optimizer.param_groups[0]["lr"] = lr * min(1.0, (step + 1) / (WARM_UP * steps)) * (1 - step / steps)
         tokens, weights = source(batch)
         loss = _loss(model(tokens[:, :-1]), tokens, weights)
@@ -205,13 +205,13 @@ def _train(
 
 def _loss(logits: Tensor, tokens: Tensor, weights: Tensor) -> Tensor:
     """Return the mean cross entropy of the next tokens, each weighted by `weights`, where 0 means no target."""
-    each = functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="none")
-    chosen = weights[:, 1:].flatten()
-    return (each * chosen).sum() / chosen.sum()
+    token_losses = functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="none")
+    target_weights = weights[:, 1:].flatten()
+    return (token_losses * target_weights).sum() / target_weights.sum()
 
 
 @torch.no_grad()
-def _judge(model: nn.Module, tests: tuple[Batch, Batch]) -> dict[str, float]:
+def _evaluate(model: nn.Module, tests: tuple[Batch, Batch]) -> dict[str, float]:
     """Return the model's perplexity on the old source's test batch, and its accuracy on the new source's."""
     old, new = tests  # each is (tokens, target weights); a new sequence ends with its answer
     answers = model(new[0][:, :-1])[:, -1].argmax(1)

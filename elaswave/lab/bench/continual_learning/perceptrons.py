@@ -70,7 +70,7 @@ EWC_ONLINE = "EWC, online"
 EWC_BATCH = "EWC, separate, batch-mean Fisher"
 FORGETFUL = "CLASSP, sums lost at each switch"
 
-DRAWS: Mapping[str, tuple[Setting, Mapping[str, tuple[float, float]]]] = {
+SEARCH_SPACES: Mapping[str, tuple[Setting, Mapping[str, tuple[float, float]]]] = {
     SGD: (Setting(optimizer="sgd"), {"lr": (1e-3, 1.0)}),
     ADAM: (Setting(optimizer="adam"), {"lr": (1e-4, 1e-2)}),
     ADAGRAD: (Setting(optimizer="adagrad"), {"lr": (1e-3, 0.2)}),
@@ -122,12 +122,12 @@ def _known(stream_index: int) -> dict[str, Setting]:
     """Return each contender's best hyperparameters for one stream of tasks, given by its index in `STREAMS`.
 
     `_TUNED` lists each tuned value per stream. These are put into the contender's fixed setting, which is the first
-    item of its entry in `DRAWS`, the search space.
+    item of its entry in `SEARCH_SPACES`, the search space.
     """
     tuned_values = {
         name: {key: values[stream_index] for key, values in tuned.items()} for name, tuned in _TUNED.items()
     }
-    return {name: replace(DRAWS[name][0], **cast(Any, values)) for name, values in tuned_values.items()}
+    return {name: replace(SEARCH_SPACES[name][0], **cast(Any, values)) for name, values in tuned_values.items()}
 
 
 KNOWN: Mapping[str, Mapping[str, Setting]] = {stream: _known(at) for at, stream in enumerate(STREAMS)}
@@ -158,30 +158,33 @@ class Learner(Protocol):
         ...
 
 
-def follow(
-    stream: Stream, seeds: Sequence[int], make: Callable[[list[Task]], Learner], *, batch: int, epochs: int
+def train_on_tasks(
+    stream: Stream, seeds: Sequence[int], make_learner: Callable[[list[Task]], Learner], *, batch: int, epochs: int
 ) -> list[Run]:
     """Train a learner on a stream's tasks one after another, and test it on all tasks after each.
 
-    Returns one run per seed, in their order. `make` builds the learner from the tasks, whose tensors have one row (a
+    Returns one run per seed, in their order. `make_learner` builds the learner from the tasks, whose tensors have one row (a
     lane) per seed in front. Samples that make no whole batch are left out of an epoch.
     """
     by_seed = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
-    tasks = [_stacked(at) for at in zip(*(by_seed[seed] for seed in seeds), strict=True)]
-    learner = make(tasks)
-    orders = [np.random.default_rng([4, seed]) for seed in seeds]  # 4 sets shuffling apart from other uses of a seed
+    tasks = [_stacked(seed_tasks) for seed_tasks in zip(*(by_seed[seed] for seed in seeds), strict=True)]
+    learner = make_learner(tasks)
+    shufflers = [np.random.default_rng([4, seed]) for seed in seeds]  # 4 sets shuffling apart from other uses of a seed
     untrained = [_accuracies(learner, task) for task in tasks]
     rows = []
     for number, task in enumerate(tasks):
         for _ in range(epochs):
-            for x, y in _batches(task, orders, batch):
+            for x, y in _batches(task, shufflers, batch):
                 learner.learn(x, y)
         if number + 1 < len(tasks):
             learner.end_task(task)
         rows.append([_accuracies(learner, other) for other in tasks])
     return [
-        Run(matrix=[[float(cell[lane]) for cell in row] for row in rows], untrained=[float(u[lane]) for u in untrained])
-        for lane in range(len(seeds))
+        Run(
+            matrix=[[float(cell[seed_index]) for cell in row] for row in rows],
+            untrained=[float(u[seed_index]) for u in untrained],
+        )
+        for seed_index in range(len(seeds))
     ]
 
 
@@ -189,18 +192,18 @@ def _stacked(tasks: Sequence[Task]) -> Task:
     """Stack the same task of all seeds into one of (seeds, samples, ...), cutting each to the shortest."""
     fields = {}
     for name in ("train_x", "train_y", "test_x", "test_y"):
-        each = [getattr(task, name) for task in tasks]
-        fields[name] = torch.stack([values[: min(map(len, each))] for values in each])
+        by_seed = [getattr(task, name) for task in tasks]
+        fields[name] = torch.stack([values[: min(map(len, by_seed))] for values in by_seed])
     return Task(**fields)
 
 
-def _batches(task: Task, orders: Sequence[np.random.Generator], batch: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield one epoch's full batches for all seeds at once, each seed's shuffled by its generator in `orders`."""
-    lanes, samples = task.train_y.shape
-    order = torch.from_numpy(np.stack([generator.permutation(samples) for generator in orders]))
-    each = torch.arange(lanes)[:, None]
-    for picked in order[:, : samples - samples % batch].split(batch, dim=1):
-        yield task.train_x[each, picked], task.train_y[each, picked]
+def _batches(task: Task, shufflers: Sequence[np.random.Generator], batch: int) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield one epoch's full batches for all seeds at once, each seed's shuffled by its generator in `shufflers`."""
+    num_seeds, samples = task.train_y.shape
+    order = torch.from_numpy(np.stack([generator.permutation(samples) for generator in shufflers]))
+    seed_indices = torch.arange(num_seeds)[:, None]
+    for sample_indices in order[:, : samples - samples % batch].split(batch, dim=1):
+        yield task.train_x[seed_indices, sample_indices], task.train_y[seed_indices, sample_indices]
 
 
 @torch.no_grad()
@@ -216,10 +219,10 @@ def train(stream: Stream, setting: Setting, seeds: Sequence[int]) -> list[Run]:
     """Train a perceptron with this setting on the stream's tasks for each seed, and return each seed's accuracies."""
 
     def make(tasks: list[Task]) -> Perceptrons:
-        weights = initial(seeds, (tasks[0].train_x.shape[2], HIDDEN, stream.classes))
+        weights = initial_weights(seeds, (tasks[0].train_x.shape[2], HIDDEN, stream.classes))
         return Perceptrons(setting, weights, stream.epochs * (tasks[0].train_x.shape[1] // BATCH))
 
-    return follow(stream, seeds, make, batch=BATCH, epochs=stream.epochs)
+    return train_on_tasks(stream, seeds, make, batch=BATCH, epochs=stream.epochs)
 
 
 class Perceptrons:
@@ -248,17 +251,17 @@ class Perceptrons:
         return logits(self._weights, x)
 
 
-def initial(seeds: Sequence[int], widths: Sequence[int]) -> dict[str, nn.Parameter]:
+def initial_weights(seeds: Sequence[int], widths: Sequence[int]) -> dict[str, nn.Parameter]:
     """Return the initial weights of one perceptron per seed, by name, (seeds, ...). Each depends only on its seed."""
     layers: dict[str, list[Tensor]] = {}
     for seed in seeds:
         generator = torch.Generator().manual_seed(seed)
-        for layer, (inner, outer) in enumerate(pairwise(widths)):
-            bound = 1 / math.sqrt(inner)
-            for name, shape in ((f"weight_{layer}", (inner, outer)), (f"bias_{layer}", (1, outer))):
+        for layer, (fan_in, fan_out) in enumerate(pairwise(widths)):
+            bound = 1 / math.sqrt(fan_in)
+            for name, shape in ((f"weight_{layer}", (fan_in, fan_out)), (f"bias_{layer}", (1, fan_out))):
                 drawn = torch.empty(shape).uniform_(-bound, bound, generator=generator)
                 layers.setdefault(name, []).append(drawn)
-    return {name: nn.Parameter(torch.stack(lanes)) for name, lanes in layers.items()}
+    return {name: nn.Parameter(torch.stack(by_seed)) for name, by_seed in layers.items()}
 
 
 def logits(weights: Mapping[str, Tensor], x: Tensor) -> Tensor:
@@ -279,8 +282,8 @@ def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -
     """
     if kind == EXACT:
         return _exact_fisher(weights, x)
-    whole = x.shape[1] - x.shape[1] % BATCH
-    batches = zip(x[:, :whole].split(BATCH, 1), y[:, :whole].split(BATCH, 1), strict=True)
+    num_used = x.shape[1] - x.shape[1] % BATCH
+    batches = zip(x[:, :num_used].split(BATCH, 1), y[:, :num_used].split(BATCH, 1), strict=True)
     return mean_squares(weights, (loss_of(logits(weights, inputs), targets) for inputs, targets in batches))
 
 
@@ -289,7 +292,7 @@ def loss_of(outputs: Tensor, targets: Tensor) -> Tensor:
     return functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="sum") / targets.shape[1]
 
 
-def descend(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
+def optimizer_step(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
@@ -308,15 +311,15 @@ def _exact_fisher(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]
         inputs.append(torch.baddbmm(weights[f"bias_{layer}"], inputs[-1], weights[f"weight_{layer}"]).relu())
     probs = logits(weights, x).double().softmax(-1)  # slopes are small differences
     by_class = probs[:, :, None] - torch.eye(probs.shape[-1])  # (lanes, samples, class taken as true, outputs)
-    slopes = (by_class * probs[..., None].sqrt()).float()  # weights their squares by the probabilities
+    grad_outputs = (by_class * probs[..., None].sqrt()).float()  # weights their squares by the probabilities
     importances: dict[str, Tensor] = {}
     for layer in reversed(range(depth)):
-        squares = slopes.square().sum(2)
+        squares = grad_outputs.square().sum(2)
         importances[f"weight_{layer}"] = inputs[layer].square().mT @ squares / x.shape[1]
         importances[f"bias_{layer}"] = squares.mean(1, keepdim=True)
         if layer:
-            slopes = torch.einsum("lsco,lio->lsci", slopes, weights[f"weight_{layer}"])
-            slopes *= inputs[layer][:, :, None] > 0
+            grad_outputs = torch.einsum("lsco,lio->lsci", grad_outputs, weights[f"weight_{layer}"])
+            grad_outputs *= inputs[layer][:, :, None] > 0
     return importances
 
 
@@ -331,8 +334,8 @@ FINALISTS = 4
 
 def candidate(contender: str, number: int) -> Setting:
     """Draw a contender's candidate setting `number`, counted from 0. The same arguments give the same setting."""
-    generator = np.random.default_rng([5, list(DRAWS).index(contender), number])  # 5 is an arbitrary tag
-    fixed, bounds = DRAWS[contender]
+    generator = np.random.default_rng([5, list(SEARCH_SPACES).index(contender), number])  # 5 is an arbitrary tag
+    fixed, bounds = SEARCH_SPACES[contender]
     drawn = {name: float(np.exp(generator.uniform(*np.log(between)))) for name, between in bounds.items()}
     free_first = fixed.optimizer == "classp" and bool(generator.random() < 0.5)
     return replace(fixed, free_first=free_first, **cast(Any, drawn))
@@ -342,7 +345,7 @@ def accuracy(stream: Stream, setting: Setting, seeds: Sequence[int]) -> float:
     return fmean(scores(run.matrix, run.untrained)["accuracy"] for run in train(stream, setting, seeds))
 
 
-def best(stream: Stream, contender: str, known: Setting | None, draws: int) -> Setting:
+def tune(stream: Stream, contender: str, known: Setting | None, draws: int) -> Setting:
     """Tune a contender, and return the best of its `known` setting and `draws` candidates, each at several rates."""
     tried = [] if known is None else [known]
     tried += [candidate(contender, number) for number in range(draws)]

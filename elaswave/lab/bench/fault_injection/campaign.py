@@ -22,9 +22,9 @@ from elaswave.errors import BenchError
 from elaswave.faults.checker import check, violations
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench import train
-from elaswave.lab.bench.fault_injection.schedule_runner import Conductor
+from elaswave.lab.bench.fault_injection.schedule_runner import ScheduleRunner
 from elaswave.lab.bench.fault_injection.schedules import FaultSchedule, random_faults
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.reports.history import History
 from elaswave.reports.runs import read_history
 
@@ -81,43 +81,43 @@ class Case:
         return self.model, self.config.training.precision, self.grid.program
 
     def __str__(self) -> str:
-        words = [f"{self.grid} with standbys" if self.schedule.standbys else str(self.grid), self.model]
+        features = [f"{self.grid} with standbys" if self.schedule.standbys else str(self.grid), self.model]
         if self.grid.loop:
-            return ", ".join([*words, str(self.config.elasticity.transport)])
-        parallel = self.config.parallelism
+            return ", ".join([*features, str(self.config.elasticity.transport)])
+        parallelism = self.config.parallelism
         snapshot = self.config.snapshot
-        words += [str(self.config.training.precision), f"ZeRO {parallel.zero_layout}"]
-        words += [str(parallel.schedule)] if parallel.stages > 1 else []
-        words += [f"{parallel.virtual_stages} chunks per stage"] if parallel.virtual_stages > 1 else []
-        words += ["fluid"] if parallel.fluid else []
-        words += ["recomputed activations"] if self.config.training.activation_checkpointing else []
-        words += [] if self.config.elasticity.background_migration else ["migration waited for"]
-        return ", ".join([*words, f"copies by {snapshot.mode}", str(self.config.elasticity.transport)])
+        features += [str(self.config.training.precision), f"ZeRO {parallelism.zero_layout}"]
+        features += [str(parallelism.schedule)] if parallelism.stages > 1 else []
+        features += [f"{parallelism.virtual_stages} chunks per stage"] if parallelism.virtual_stages > 1 else []
+        features += ["fluid"] if parallelism.fluid else []
+        features += ["recomputed activations"] if self.config.training.activation_checkpointing else []
+        features += [] if self.config.elasticity.background_migration else ["migration waited for"]
+        return ", ".join([*features, f"copies by {snapshot.mode}", str(self.config.elasticity.transport)])
 
 
 def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     """Derive a case from a seed: its grid, model, settings and schedule of faults."""
     # Consecutive seeds go through all grids; each pass shifts the model, the precision and the schedule.
-    turn, column = divmod(seed, len(GRIDS))
-    grid = GRIDS[column]
+    round_number, grid_index = divmod(seed, len(GRIDS))
+    grid = GRIDS[grid_index]
     models = TEXT_MODELS if grid.loop else tuple(MODELS)
-    model = models[(turn + column) % len(models)]
+    model = models[(round_number + grid_index) % len(models)]
     rng = random.Random(f"settings {seed}")
-    values = _values(model, list(Precision)[turn % len(Precision)], steps)
-    values["training"]["activation_checkpointing"] = rng.random() < 0.3
-    values["parallelism"] = {
+    settings = _shared_settings(model, list(Precision)[round_number % len(Precision)], steps)
+    settings["training"]["activation_checkpointing"] = rng.random() < 0.3
+    settings["parallelism"] = {
         "stages": grid.stages,
-        "schedule": list(Schedule)[(turn + column) % len(Schedule)],
+        "schedule": list(Schedule)[(round_number + grid_index) % len(Schedule)],
         "virtual_stages": 2 if grid.stages == 2 and rng.random() < 0.5 else 1,
         "fluid": grid.stages > 1 and rng.random() < 0.4,
         "zero_layout": rng.choice(list(ZeroLayout)),
     }
-    values["snapshot"] = {"mode": rng.choice(list(SnapshotMode))}
-    values["elasticity"] |= {
+    settings["snapshot"] = {"mode": rng.choice(list(SnapshotMode))}
+    settings["elasticity"] |= {
         "background_migration": rng.random() < 0.8,
         "transport": rng.choice([Transport.AUTO, Transport.AUTO, Transport.TCP]),
     }
-    config = from_mapping(values)
+    config = from_mapping(settings)
     standbys = STANDBYS[seed % len(STANDBYS)]
     schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies, standbys=standbys)
     if grid.loop:
@@ -127,10 +127,10 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
 
 def reference_config(case: Case) -> Config:
     """Return the config of the case's training by one worker, without the settings that must not change a bit."""
-    return from_mapping(_values(case.model, case.config.training.precision, case.config.training.steps))
+    return from_mapping(_shared_settings(case.model, case.config.training.precision, case.config.training.steps))
 
 
-def _values(model: str, precision: Precision, steps: int) -> dict[str, dict[str, Any]]:
+def _shared_settings(model: str, precision: Precision, steps: int) -> dict[str, dict[str, Any]]:
     """Return the settings, by section, that a run with faults shares with its reference run on one worker."""
     return {
         "model": {"layers": 2, "width": 32, "heads": 2, "sequence_length": 16, **MODELS[model].get("model", {})},
@@ -151,8 +151,8 @@ def _values(model: str, precision: Precision, steps: int) -> dict[str, dict[str,
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaseResult:
     case: Case
-    tally: Counter[str]
-    points: Counter[str]
+    counts: Counter[str]
+    counts_by_point: Counter[str]
     loss_deviation: float = 0.0
     replicas: Mapping[int, int] = field(default_factory=dict)  # by step: whole pipelines that its workers could make up
     mismatches: int = 0
@@ -165,13 +165,13 @@ def reference_of(starter: Starter, folder: Path, case: Case) -> History:
 
     Raises BenchError when it did not end in time.
     """
-    with MiniJob(starter, folder, workers=1, **_program(case, reference_config(case), folder)) as job:
+    with LocalJob(starter, folder, workers=1, **_program(case, reference_config(case), folder)) as job:
         return job.wait(RUN_TIMEOUT_S)
 
 
 def _program(case: Case, config: Config, folder: Path) -> dict[str, Any]:
-    words, variables = train.program(case.grid.program, config, folder)
-    return {"script": ("-m", *words), "variables": variables}
+    args, variables = train.program(case.grid.program, config, folder)
+    return {"script": ("-m", *args), "variables": variables}
 
 
 def run_case(
@@ -182,7 +182,7 @@ def run_case(
     A run that fails is reported in the result, and raises nothing.
     """
     schedule = case.schedule
-    job = MiniJob(
+    job = LocalJob(
         starter,
         folder,
         workers=schedule.workers,
@@ -191,45 +191,45 @@ def run_case(
         suspicion_s=SUSPICION_S,
         **_program(case, case.config, folder),
     )
-    conductor = Conductor(job, schedule)
+    runner = ScheduleRunner(job, schedule)
     failure = ""
     try:
-        conductor.run(timeout_s)
+        runner.run(timeout_s)
     except BenchError as error:
         failure = f"{error}\n{job.log()}"
     finally:
         job.stop()
     history = read_history(folder)
-    wrong = differences(history, reference)
+    wrong_steps = differing_steps(history, reference)
     failure = failure or "\n".join(violations(check(folder)))
     return CaseResult(
         case=case,
-        tally=conductor.tally,
-        points=conductor.points,
+        counts=runner.counts,
+        counts_by_point=runner.counts_by_point,
         loss_deviation=loss_deviation(history, reference),
-        replicas={commit.step: _replicas(history, commit.epoch, case.grid) for commit in history.commits},
-        mismatches=len(wrong),
-        failure=failure or (f"steps {sorted(wrong)} are not those of one worker" if wrong else ""),
+        replicas={commit.step: _num_pipelines(history, commit.epoch, case.grid) for commit in history.commits},
+        mismatches=len(wrong_steps),
+        failure=failure or (f"steps {sorted(wrong_steps)} are not those of one worker" if wrong_steps else ""),
         folder=folder,
     )
 
 
-def _replicas(history: History, epoch: int, grid: JobShape) -> int:
+def _num_pipelines(history: History, epoch: int, grid: JobShape) -> int:
     """Return how many whole pipelines the members of the view `epoch` could make up; at least 1."""
     view = history.view_at(epoch)
     return max(1, (len(view.members) if view is not None else grid.workers) // grid.stages)
 
 
-def differences(history: History, reference: History) -> set[int]:
+def differing_steps(history: History, reference: History) -> set[int]:
     """Return the steps that are missing, or whose digest or loss on some worker differs from the reference run."""
-    wanted = {commit.step: (commit.digest, commit.loss) for commit in reference.commits}
+    expected = {commit.step: (commit.digest, commit.loss) for commit in reference.commits}
     reported = [(commit.step, (commit.digest, commit.loss)) for commit in history.commits]
-    wrong = {step for step, values in reported if wanted.get(step) != values}
-    return wrong | (wanted.keys() - {step for step, _ in reported})
+    wrong = {step for step, values in reported if expected.get(step) != values}
+    return wrong | (expected.keys() - {step for step, _ in reported})
 
 
 def loss_deviation(history: History, reference: History) -> float:
     """Return the mean absolute difference between a run's losses and the reference run's at the same steps."""
-    wanted = {commit.step: commit.loss for commit in reference.commits}
-    pairs = [(commit.loss, wanted.get(commit.step)) for commit in history.commits]
+    expected = {commit.step: commit.loss for commit in reference.commits}
+    pairs = [(commit.loss, expected.get(commit.step)) for commit in history.commits]
     return fmean([abs(loss - other) for loss, other in pairs if loss is not None and other is not None] or [0.0])

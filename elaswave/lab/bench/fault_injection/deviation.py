@@ -31,7 +31,7 @@ class Behaviour(StrEnum):
     FLOAT_RING = "float32 ring"
 
 
-def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int], full: int) -> float:
+def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int], healthy_replicas: int) -> float:
     """Return how far the losses move from a healthy job's if a job handles its failures with this `behaviour`.
 
     That is the mean absolute difference over the steps after the first change in the number of replicas.
@@ -41,12 +41,12 @@ def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int],
         replicas: the number of replicas of the job with failures at each step, from 1 on without a gap.
         full: the number of replicas of the healthy job.
     """
-    counts = [min(full, replicas[step]) for step in sorted(replicas)]
-    changed = next(at for at, count in enumerate(counts) if count != full)
-    with_failures = Emulation(config, behaviour, full).run(counts)
-    healthy = Emulation(config, behaviour, full).run([full] * len(counts))
+    counts = [min(healthy_replicas, replicas[step]) for step in sorted(replicas)]
+    first_change = next(index for index, count in enumerate(counts) if count != healthy_replicas)
+    with_failures = Emulation(config, behaviour, healthy_replicas).run(counts)
+    healthy = Emulation(config, behaviour, healthy_replicas).run([healthy_replicas] * len(counts))
     gaps = [abs(ours - theirs) for ours, theirs in zip(with_failures, healthy, strict=True)]
-    return fmean(gaps[changed + 1 :] or [0.0])  # a step's update shows only in the next step's loss
+    return fmean(gaps[first_change + 1 :] or [0.0])  # a step's update shows only in the next step's loss
 
 
 class RankStreams:
@@ -71,12 +71,12 @@ class RankStreams:
 
 
 class Emulation(Workload):
-    """A job of `full` replicas that compute in turns; `config` must be float32."""
+    """A job of `healthy_replicas` replicas that compute in turns; `config` must be float32."""
 
-    def __init__(self, config: Config, behaviour: Behaviour, full: int) -> None:
+    def __init__(self, config: Config, behaviour: Behaviour, healthy_replicas: int) -> None:
         super().__init__(config)
         self._behaviour = behaviour
-        self._full = full
+        self._healthy_replicas = healthy_replicas
         self._parameters = list(self.model.parameters())
         self._optimizer = self.optimizer(self.model)
         self._rank_streams = RankStreams(config.training.seed)
@@ -88,7 +88,9 @@ class Emulation(Workload):
         for step, count in enumerate(replicas, start=1):
             self._rank_streams.resize(count)
             with torch.no_grad():
-                losses.append(sum(self._part_of_loss(step, number, self._streams).item() for number in micro_batches))
+                losses.append(
+                    sum(self._micro_batch_loss(step, number, self._streams).item() for number in micro_batches)
+                )
             parts = self._gradient(step, count).split([parameter.numel() for parameter in self._parameters])
             for parameter, part in zip(self._parameters, parts, strict=True):
                 parameter.grad = part.view_as(parameter)
@@ -96,33 +98,37 @@ class Emulation(Workload):
             self._optimizer.step()
         return losses
 
-    def _part_of_loss(self, step: int, micro_batch: int, streams: MaskSource) -> torch.Tensor:
+    def _micro_batch_loss(self, step: int, micro_batch: int, streams: MaskSource) -> torch.Tensor:
         """Return one micro-batch's share of a step's mean loss, with dropout masks drawn from `streams`."""
         set_streams(self.model, streams)
         return self.loss(self.model, step, micro_batch) / self.config.micro_batches
 
-    def _gradient(self, step: int, count: int) -> torch.Tensor:
-        """Return a step's flat gradient as `count` replicas would compute it under this behaviour."""
-        total = self.config.micro_batches
+    def _gradient(self, step: int, replicas: int) -> torch.Tensor:
+        """Return a step's flat gradient as `replicas` replicas would compute it under this behaviour."""
+        num_micro_batches = self.config.micro_batches
         if self._behaviour is Behaviour.DROPPED_BATCH:
-            kept = [micro_batch for rank in range(count) for micro_batch in range(rank, total, self._full)]
-            return self._share(step, 0, kept) * (total / len(kept))
-        parts = [self._share(step, rank, self.share(rank, count)) for rank in range(count)]
+            computed = [
+                micro_batch
+                for rank in range(replicas)
+                for micro_batch in range(rank, num_micro_batches, self._healthy_replicas)
+            ]
+            return self._rank_gradient(step, 0, computed) * (num_micro_batches / len(computed))
+        rank_gradients = [self._rank_gradient(step, rank, self.share(rank, replicas)) for rank in range(replicas)]
         if self._behaviour is Behaviour.FLOAT_RING:
-            return ring_sum(parts)
-        return torch.stack(parts).double().sum(0).float()
+            return ring_sum(rank_gradients)
+        return torch.stack(rank_gradients).double().sum(0).float()
 
-    def _share(self, step: int, rank: int, micro_batches: Sequence[int]) -> torch.Tensor:
+    def _rank_gradient(self, step: int, rank: int, micro_batches: Sequence[int]) -> torch.Tensor:
         """Return the flat gradient of these micro-batches, as computed by one rank."""
         self._rank_streams.rank = rank
         streams = self._rank_streams if self._behaviour is Behaviour.RANK_RNG else self._streams
-        losses = torch.stack([self._part_of_loss(step, micro_batch, streams) for micro_batch in micro_batches])
+        losses = torch.stack([self._micro_batch_loss(step, micro_batch, streams) for micro_batch in micro_batches])
         return parameters_to_vector(torch.autograd.grad(losses.sum(), self._parameters))
 
 
-def ring_sum(parts: Sequence[torch.Tensor]) -> torch.Tensor:
+def ring_sum(rank_gradients: Sequence[torch.Tensor]) -> torch.Tensor:
     """Sum in the order of a ring reduce-scatter: chunk c starts at replica c + 1, and goes round once."""
-    size = len(parts)
-    chunks = [part.tensor_split(size) for part in parts]
-    ways = [[chunks[(chunk + step) % size][chunk] for step in range(1, size + 1)] for chunk in range(size)]
-    return torch.cat([reduce(torch.add, way) for way in ways])
+    size = len(rank_gradients)
+    chunks = [part.tensor_split(size) for part in rank_gradients]
+    summation_orders = [[chunks[(chunk + step) % size][chunk] for step in range(1, size + 1)] for chunk in range(size)]
+    return torch.cat([reduce(torch.add, addends) for addends in summation_orders])

@@ -26,7 +26,7 @@ from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.job import join
 from elaswave.lab.bench.fault_injection.deviation import Behaviour
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, summary
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.run.events import StepPart
@@ -83,38 +83,38 @@ def measure(steps: int) -> Result:
             f"{Behaviour.RANK_RNG}: two workers resume from the last step with the same batches, in one process",
         ],
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     with (
         tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder,
         closing(Starter("peft", "transformers.models.gpt2.modeling_gpt2")) as starter,
     ):
-        PROGRESS.tell("one worker without a failure")
-        unharmed = _job_losses(starter, Path(folder) / "unharmed", steps, 1, "")
-        PROGRESS.tell(f"{WORKERS} workers, of which one is killed")
+        PROGRESS.report("one worker without a failure")
+        reference = _job_losses(starter, Path(folder) / "unharmed", steps, 1, "")
+        PROGRESS.report(f"{WORKERS} workers, of which one is killed")
         kill = scenario_toml([Kill(ranks=(WORKERS - 1,), step=FAILED_STEP, phase=StepPart.FORWARD)])
         result.contenders |= summary(
-            {OURS: _gaps(_job_losses(starter, Path(folder) / "killed", steps, WORKERS, kill), unharmed)}
+            {OURS: _loss_deviations(_job_losses(starter, Path(folder) / "killed", steps, WORKERS, kill), reference)}
         )
     result.targets.append(
         at_most(f"{OURS}: largest deviation of a loss", result.contenders[OURS]["largest_deviation"], 0)
     )
-    PROGRESS.tell("generators keyed by rank, without and with a restart")
+    PROGRESS.report("generators keyed by rank, without and with a restart")
     restarted = [WORKERS if step < FAILED_STEP else WORKERS - 1 for step in range(1, steps + 1)]
-    gaps = _gaps(_rank_keyed_losses(restarted), _rank_keyed_losses([WORKERS] * steps))
+    gaps = _loss_deviations(_rank_keyed_losses(restarted), _rank_keyed_losses([WORKERS] * steps))
     result.contenders |= summary({str(Behaviour.RANK_RNG): gaps})
     return result
 
 
-def _gaps(losses: Sequence[float], unharmed: Sequence[float]) -> dict[str, float]:
-    """Return the mean and largest deviation from the `unharmed` losses since the failure, and the mean loss."""
-    gaps = [abs(loss - other) for loss, other in zip(losses, unharmed, strict=True)][FAILED_STEP - 1 :]
+def _loss_deviations(losses: Sequence[float], reference: Sequence[float]) -> dict[str, float]:
+    """Return the mean and largest deviation from the `reference` losses since the failure, and the mean loss."""
+    gaps = [abs(loss - other) for loss, other in zip(losses, reference, strict=True)][FAILED_STEP - 1 :]
     return {"loss_deviation": fmean(gaps), "largest_deviation": max(gaps), "mean_loss": fmean(losses)}
 
 
 def _job_losses(starter: Starter, folder: Path, steps: int, workers: int, faults: str) -> list[float]:
     """Fine-tune in a real job with the scenario `faults` (TOML; empty for none), and return each step's loss."""
     options = {"config": f"[training]\nsteps = {steps}\n", "faults": faults, "replace": False, "suspicion_s": 10.0}
-    with MiniJob(starter, folder, workers=workers, module=__name__, **options) as job:
+    with LocalJob(starter, folder, workers=workers, module=__name__, **options) as job:
         history = job.wait(TIMEOUT_S + steps * STEP_TIMEOUT_S)
     if faults and -signal.SIGKILL not in job.statuses:
         raise BenchError("no worker was killed")

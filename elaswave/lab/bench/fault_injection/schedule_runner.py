@@ -10,23 +10,23 @@ from elaswave.faults import kinds
 from elaswave.faults.orders import release
 from elaswave.faults.scenario import What
 from elaswave.lab.bench.fault_injection.schedules import FaultSchedule
-from elaswave.lab.bench.harness.local_job import MiniJob
+from elaswave.lab.bench.harness.local_job import LocalJob
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase
 
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
-class Conductor:
+class ScheduleRunner:
     """Drives a job through a fault schedule: starts workers, tells nodes to leave, and only then releases held ones.
 
-    `tally`: how often what was done to the run: "faults", which are "kills" and "hangs", and how many of them
+    `counts`: how often what was done to the run: "faults", which are "kills" and "hangs", and how many of them
     "in_recovery"; "leaves"; "joins", without replacements; "swaps", where a standby took a victim's place; "unplanned"
-    ends of workers. `points`: how often faults struck where, such as "kill at forward".
+    ends of workers. `counts_by_point`: how often faults struck where, such as "kill at forward".
     """
 
-    def __init__(self, job: MiniJob, schedule: FaultSchedule) -> None:
+    def __init__(self, job: LocalJob, schedule: FaultSchedule) -> None:
         """Prepare to drive a job that has not started yet, with the schedule's starts, leaves and holds all pending."""
         self._job = job
         self._num_standbys = schedule.standbys
@@ -37,17 +37,17 @@ class Conductor:
         self._holds = {
             number: fault.step for number, fault in enumerate(schedule.faults) if isinstance(fault, kinds.Hold)
         }
-        self._follower = Follower(job.folder)
+        self._event_reader = Follower(job.folder)
         self._step = 0
         self._victims: dict[int, int] = {}  # by pid, the step of its fault
-        self._steps_with_losses = set[int]()
+        self._steps_with_failures = set[int]()
         self._committed = set[int]()  # pids that have committed a step
         self._started_later = set[int]()  # pids of replacements and of workers that have joined
         self._ranks: dict[int, int] = {}  # by pid
         self._free_local_ranks: dict[int, int] = {}  # by the rank of a lost worker
         self._to_replace: dict[int, int] = {}  # by rank, the step in which it is to be lost
-        self.tally = Counter[str]()
-        self.points = Counter[str]()
+        self.counts = Counter[str]()
+        self.counts_by_point = Counter[str]()
 
     def run(self, timeout_s: float) -> None:
         """Start the job and see it through; raises BenchError when it was not done in time, or a worker failed."""
@@ -57,13 +57,13 @@ class Conductor:
             if deadline.passed():
                 self._job.show_stacks()
                 raise BenchError(f"not done in {timeout_s:g} s, the last step is {self._step}")
-            self._observe(self._follower.poll())
-            ended = self._job.ended(LOOK_S)
+            self._observe(self._event_reader.poll())
+            ended = self._job.ended(POLL_S)
             while ended is not None:
-                self._observe(self._follower.poll())
+                self._observe(self._event_reader.poll())
                 self._on_worker_end(*ended)
                 ended = self._job.ended(0.0)
-            self._do_what_is_due()
+            self._run_due_actions()
 
     def _observe(self, events: Iterable[Mapping[str, Any]]) -> None:
         """Update the last step, the workers' ranks, the ready standbys and the fault counts from the job's events."""
@@ -78,11 +78,11 @@ class Conductor:
                 self._ready_standbys.add(int(event["pid"]))
             elif kind == Kind.FAULT and event["what"] != What.HOLD:
                 self._victims[int(event["target_pid"])] = int(event["step"])
-                how = "kills" if event["what"] == What.KILL else "hangs"
-                self.tally.update({"faults": 1, how: 1, "in_recovery": int(event["phase"] in list(Phase))})
-                self.points[f"{event['what']} at {event['phase']}"] += 1
+                count_name = "kills" if event["what"] == What.KILL else "hangs"
+                self.counts.update({"faults": 1, count_name: 1, "in_recovery": int(event["phase"] in list(Phase))})
+                self.counts_by_point[f"{event['what']} at {event['phase']}"] += 1
             elif kind == Kind.LEFT and event.get("reason") == "asked to leave":
-                self.tally["leaves"] += 1
+                self.counts["leaves"] += 1
 
     def _on_worker_end(self, pid: int, local_rank: int, status: int) -> None:
         """Handle a worker's end: swap in a standby, restart it, or free its local rank for a scheduled start.
@@ -93,22 +93,22 @@ class Conductor:
             return
         if status > 0 and status != EXIT_FENCED:
             raise BenchError(f"worker {pid} ended with status {status}")
-        planned = pid in self._victims
-        self.tally["unplanned"] += not planned
-        arriving = pid in self._started_later and pid not in self._committed
-        if planned:
-            self._steps_with_losses.add(self._victims[pid])
+        was_injected = pid in self._victims
+        self.counts["unplanned"] += not was_injected
+        was_still_joining = pid in self._started_later and pid not in self._committed
+        if was_injected:
+            self._steps_with_failures.add(self._victims[pid])
         if pid in self._job.standbys:  # it has taken a place and failed there, before its predecessor's end was seen
             self._job.standbys.remove(pid)
         elif self._num_standbys and (standby := self._job.standby_for(local_rank)) is not None:
             self._started_later.add(standby)
-            self.tally["swaps"] += 1
-        elif arriving or not planned:
+            self.counts["swaps"] += 1
+        elif was_still_joining or not was_injected:
             self._started_later.add(self._job.spawn(local_rank))
         else:
             self._free_local_ranks[self._ranks[pid]] = local_rank
 
-    def _do_what_is_due(self) -> None:
+    def _run_due_actions(self) -> None:
         """Refill the standbys, carry out the starts and leaves that are due, and release holds once all have joined.
 
         A hold is a scheduled pause of the workers, so that the members are known when the next fault strikes.
@@ -119,14 +119,14 @@ class Conductor:
         if view is None or view.finished:
             return
         for start in list(self._starts):
-            is_lost = start.after_loss and start.step in self._steps_with_losses
+            has_failed = start.after_loss and start.step in self._steps_with_failures
             # A start is due once the step before it is committed; one after a failure waits for that failure or for its
             # step's commit.
-            if self._step >= start.step - (not start.after_loss) or is_lost:
+            if self._step >= start.step - (not start.after_loss) or has_failed:
                 self._starts.remove(start)
                 self._to_replace |= dict.fromkeys(start.ranks, start.step)
                 self._started_later |= {self._job.add_node() for _ in range(start.newcomers)}
-                self.tally["joins"] += start.newcomers
+                self.counts["joins"] += start.newcomers
         for rank, step in list(self._to_replace.items()):
             if rank in self._free_local_ranks:
                 self._started_later.add(self._job.spawn(self._free_local_ranks.pop(rank)))
@@ -139,7 +139,7 @@ class Conductor:
                 self._job.leave(pid)
         if self._job.all_have_joined and self._job.standbys <= self._ready_standbys:
             # Release the holds up to the running step, but none at or after a pending start or leave.
-            first = min((item.step for item in (*self._starts, *self._leaves)), default=self._step + 2)
-            for number in [n for n, step in self._holds.items() if step <= self._step + 1 and step < first]:
+            next_action_step = min((item.step for item in (*self._starts, *self._leaves)), default=self._step + 2)
+            for number in [n for n, step in self._holds.items() if step <= self._step + 1 and step < next_action_step]:
                 del self._holds[number]
                 release(self._job.folder, number)

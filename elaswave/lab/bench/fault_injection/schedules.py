@@ -95,39 +95,39 @@ def random_faults(
     steps.
     """
     guests = 0 if standbys else min(GUESTS_MAX, workers - 2)  # a standby replaces only workers of its own node
-    plan = FaultSchedule(workers=workers, guests=guests, steps=steps, standbys=standbys)
-    writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, plan, faults, copies)
+    schedule = FaultSchedule(workers=workers, guests=guests, steps=steps, standbys=standbys)
+    writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, schedule, faults, copies)
     for step in range(1, steps + 1):
         writer.step = step
-        writer.write()
-    return plan
+        writer.draw_step()
+    return schedule
 
 
 class _ScheduleWriter:
     """Fills a schedule step by step, and tracks which ranks will be members so that the job can survive it."""
 
-    def __init__(self, rng: random.Random, seed: int, plan: FaultSchedule, wanted: int, copies: int) -> None:
-        """Prepare to fill the empty `plan` with up to `wanted` faults, for a job with `copies` snapshots per shard."""
-        workers = plan.workers
+    def __init__(self, rng: random.Random, seed: int, schedule: FaultSchedule, max_faults: int, copies: int) -> None:
+        """Prepare to fill the empty `schedule` with up to `max_faults` faults, for a job with `copies` snapshots per shard."""
+        workers = schedule.workers
         self.rng = rng
         self.seed = seed
-        self.wanted = wanted
+        self.max_faults = max_faults
         self.copies = copies
-        self.plan = plan
+        self.schedule = schedule
         self.step = 0
         self.num_faults = 0
         self.leaving_until = 0  # the last step in which a planned leave may still be under way
         self.members = set(range(workers))
         self.num_with_state = workers  # members that have the state which the step begins from
-        self.guest_ranks = set(range(workers - self.plan.guests, workers))  # ranks with a node of their own
+        self.guest_ranks = set(range(workers - self.schedule.guests, workers))  # ranks with a node of their own
         self.missing = set[int]()  # failed ranks for which no replacement has been started
-        self.coming = set[int]()  # ranks whose new worker has been started, but may not have joined yet
+        self.arriving = set[int]()  # ranks whose new worker has been started, but may not have joined yet
         self.recovering = False  # this step begins with a recovery from a join or a leave
-        self.in_doubt = False  # a new worker may be hit on arrival, which delays its rank by a step
-        self.replaces_promptly = self.rng.random() < 0.6 or plan.standbys > 0
+        self.arrival_may_fail = False  # a new worker may be hit on arrival, which delays its rank by a step
+        self.replaces_promptly = self.rng.random() < 0.6 or schedule.standbys > 0
 
     @property
-    def losses_allowed(self) -> int:
+    def failures_allowed(self) -> int:
         """The number of members that may fail in this step.
 
         Snapshots cover `copies` failures, one member with the state must survive, and a leave counts as one.
@@ -137,42 +137,42 @@ class _ScheduleWriter:
     @property
     def is_near_end(self) -> bool:
         """Whether a worker that joins now may get no step to compute."""
-        return self.step > self.plan.steps - 2
+        return self.step > self.schedule.steps - 2
 
-    def write(self) -> None:
+    def draw_step(self) -> None:
         """Draw what happens in the current step, if anything: faults, a leave, a join, replacements or a hold."""
         recovering = self.recovering
         self.recovering = False
-        before = len(self.members)
+        num_members = len(self.members)
         draw = self.rng.random()
-        may_leave = self.guest_ranks & self.members and before > 2 and self.step > self.leaving_until
+        may_leave = self.guest_ranks & self.members and num_members > 2 and self.step > self.leaving_until
         # No join while a rank awaits its replacement, as the newcomer could take that rank.
-        may_join = not (self.missing or self.coming) and before < self.plan.workers + EXTRA_MAX
+        may_join = not (self.missing or self.arriving) and num_members < self.schedule.workers + EXTRA_MAX
         if self.step == 1:
-            if draw < START_SHARE and self.wanted:
-                self._strike(recovering=True)
-            elif self.plan.standbys:
-                self._hold()  # until they are ready
+            if draw < START_SHARE and self.max_faults:
+                self._add_failure(recovering=True)
+            elif self.schedule.standbys:
+                self._add_pause()  # until they are ready
         elif (
-            self.coming
+            self.arriving
             and not self.is_near_end
-            and (not self.losses_allowed or self.rng.random() < GATHER_SHARE[recovering])
+            and (not self.failures_allowed or self.rng.random() < GATHER_SHARE[recovering])
         ):
             self._wait_for_arrivals()
-        elif not self.is_near_end and self._should_refill():
+        elif not self.is_near_end and self._should_start_replacements():
             ranks = self.rng.sample(sorted(self.missing), self.rng.randint(1, len(self.missing)))
-            self._start(ranks, after_loss=False)
+            self._add_replacements(ranks, after_loss=False)
             self._wait_for_arrivals()
             self.recovering = True
         elif not self.is_near_end and draw < LEAVE_SHARE and may_leave:
-            self._leave()
+            self._add_leave()
         elif not self.is_near_end and draw < LEAVE_SHARE + JOIN_SHARE and may_join:
-            self._join()
-        elif self.losses_allowed and self.num_faults < self.wanted:
-            self._strike(recovering)
-        self.num_with_state = min(before, len(self.members))
+            self._add_join()
+        elif self.failures_allowed and self.num_faults < self.max_faults:
+            self._add_failure(recovering)
+        self.num_with_state = min(num_members, len(self.members))
 
-    def _should_refill(self) -> bool:
+    def _should_start_replacements(self) -> bool:
         """Draw whether replacements for failed ranks start in this step. They always do if one member is left."""
         return bool(self.missing) and (
             len(self.members) == 1 or self.rng.random() < (0.5 if self.replaces_promptly else 0.15)
@@ -183,81 +183,85 @@ class _ScheduleWriter:
 
         If one of them may be hit by a fault on arrival, they count only after the next such pause.
         """
-        self._hold()
-        if not self.in_doubt:
-            self.members |= self.coming
-            self.coming = set()
-        self.in_doubt = False
+        self._add_pause()
+        if not self.arrival_may_fail:
+            self.members |= self.arriving
+            self.arriving = set()
+        self.arrival_may_fail = False
 
-    def _hold(self) -> None:
+    def _add_pause(self) -> None:
         """Schedule a pause of all members in this step, until the `Conductor` has carried out its starts and leaves."""
         ranks = tuple(sorted(self.members))
-        self.plan.faults.append(kinds.Hold(ranks=ranks, step=self.step, until=self.step, phase=str(HOLD_AT)))
+        self.schedule.faults.append(kinds.Hold(ranks=ranks, step=self.step, until=self.step, phase=str(HOLD_AT)))
 
-    def _start(self, ranks: Sequence[int], *, after_loss: bool) -> None:
+    def _add_replacements(self, ranks: Sequence[int], *, after_loss: bool) -> None:
         """Schedule replacements for these failed ranks: before this step, or with `after_loss` after its fault."""
-        self.plan.starts.append(Start(step=self.step, ranks=tuple(sorted(ranks)), after_loss=after_loss))
+        self.schedule.starts.append(Start(step=self.step, ranks=tuple(sorted(ranks)), after_loss=after_loss))
         self.missing -= set(ranks)
-        self.coming |= set(ranks)
+        self.arriving |= set(ranks)
 
-    def _join(self) -> None:
+    def _add_join(self) -> None:
         """Schedule the join of one more worker on a node of its own, for which the members wait."""
-        self.plan.starts.append(Start(step=self.step, newcomers=1))
+        self.schedule.starts.append(Start(step=self.step, newcomers=1))
         rank = min(set(range(len(self.members) + 1)) - self.members)
-        self.coming.add(rank)
+        self.arriving.add(rank)
         self.guest_ranks.add(rank)
         self._wait_for_arrivals()
         self.recovering = True
 
-    def _leave(self) -> None:
+    def _add_leave(self) -> None:
         """Schedule the planned leave of a random member that has a node of its own."""
         rank = self.rng.choice(sorted(self.guest_ranks & self.members))
-        self.plan.leaves.append(Leave(step=self.step, rank=rank))
+        self.schedule.leaves.append(Leave(step=self.step, rank=rank))
         self.members.remove(rank)
         self.guest_ranks.remove(rank)
-        self._hold()
+        self._add_pause()
         self.leaving_until = self.step + 2
         self.recovering = True
 
-    def _strike(self, recovering: bool) -> None:
+    def _add_failure(self, recovering: bool) -> None:
         """Schedule a kill or hang of one or two members, and perhaps their replacements and a fault of one of those.
 
         `recovering` says that this step begins with a recovery, in whose phases the fault may strike.
         """
-        point = self._phase() if recovering and self.rng.random() < 0.6 else self._part()
-        pair = self.losses_allowed > 1 and self.num_faults + 1 < self.wanted and self.rng.random() < PAIR_SHARE
+        point = self._next_recovery_phase() if recovering and self.rng.random() < 0.6 else self._next_step_part()
+        has_two_victims = (
+            self.failures_allowed > 1 and self.num_faults + 1 < self.max_faults and self.rng.random() < PAIR_SHARE
+        )
         # A failure between two steps may coincide with those of the step before, so it gets only one victim.
-        pair = pair and point is not StepPart.SNAPSHOT
-        victims = self.rng.sample(sorted(self.members), 2 if pair else 1)
-        self._add(victims[0], point)
-        if pair:
-            again = self.rng.random()
+        has_two_victims = has_two_victims and point is not StepPart.SNAPSHOT
+        victims = self.rng.sample(sorted(self.members), 2 if has_two_victims else 1)
+        self._add_fault(victims[0], point)
+        if has_two_victims:
+            draw = self.rng.random()
             # The second victim fails in the recovery from the first (55 %), at the same point (20 %), or elsewhere.
-            other = self._phase() if again < 0.55 else point if again < 0.75 else self._part()
-            self._add(victims[1], other)
+            second_point = (
+                self._next_recovery_phase() if draw < 0.55 else point if draw < 0.75 else self._next_step_part()
+            )
+            self._add_fault(victims[1], second_point)
         self.members -= set(victims)
         self.missing |= set(victims)
         if self.is_near_end or not (self.replaces_promptly or self.rng.random() < 0.4):
             return
         ranks = victims if self.rng.random() < 0.8 else victims[:1]
-        self._start(ranks, after_loss=True)
-        if self.num_faults < self.wanted and self.rng.random() < ARRIVAL_SHARE:
-            self._add(self.rng.choice(ranks), self._phase(), newcomer=True)
-            self.in_doubt = True
+        self._add_replacements(ranks, after_loss=True)
+        if self.num_faults < self.max_faults and self.rng.random() < ARRIVAL_SHARE:
+            self._add_fault(self.rng.choice(ranks), self._next_recovery_phase(), newcomer=True)
+            self.arrival_may_fail = True
 
-    def _add(self, rank: int, point: StepPart | Phase, *, newcomer: bool = False) -> None:
+    def _add_fault(self, rank: int, point: StepPart | Phase, *, newcomer: bool = False) -> None:
         """Schedule a kill or a hang of `rank` at this point. With `newcomer` it hits the rank's replacement instead."""
         kind = kinds.Stop if self.rng.random() < STOP_SHARE else kinds.Kill
         nth = self.rng.randint(1, NTH_MAX) if point in (StepPart.FORWARD, StepPart.BACKWARD) else 1
         until = None if newcomer else self.step
         fault = kind(ranks=(rank,), step=self.step, until=until, phase=str(point), nth=nth, newcomer=newcomer)
-        self.plan.faults.append(fault)
+        self.schedule.faults.append(fault)
         self.num_faults += 1
 
-    def _part(self) -> StepPart:
+    def _next_step_part(self) -> StepPart:
         """Return the part of a step for the next fault, rotating with the seed and the faults so far to cover all."""
         return PARTS[(3 * self.seed + self.num_faults) % len(PARTS)]
 
-    def _phase(self) -> Phase:
+    def _next_recovery_phase(self) -> Phase:
         """Return the recovery phase for the next fault, rotating with the seed and the faults so far to cover all."""
         return PHASES[(2 * self.seed + self.num_faults) % len(PHASES)]

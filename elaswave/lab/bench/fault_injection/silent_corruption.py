@@ -11,7 +11,7 @@ from statistics import fmean
 
 from elaswave.config import Elasticity
 from elaswave.errors import BenchError
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import PROGRESS, Measured, Target, at_least, at_most
 from elaswave.reports.history import History
 from elaswave.reports.runs import read_history
@@ -95,14 +95,14 @@ def inject_faults(starter: Starter, folder: Path, number: int, seed: int, findin
         kind, keys = [*FAULTS.items()][run % len(FAULTS)]
         rank = run % WORKERS
         fault = f'[[fault]]\nwhat = "wrong"\nranks = [{rank}]\nstep = {FIRST_WRONG_STEP}\nseed = {seed + run}\n{keys}\n'
-        words = _words(TINY, FIRST_WRONG_STEP + STEPS_MAX, f"--training.seed={seed + run}")
-        with MiniJob(starter, folder / f"wrong-{run}", workers=WORKERS, script=words, faults=fault) as job:
+        args = _worker_args(TINY, FIRST_WRONG_STEP + STEPS_MAX, f"--training.seed={seed + run}")
+        with LocalJob(starter, folder / f"wrong-{run}", workers=WORKERS, script=args, faults=fault) as job:
             if job.ended(TIMEOUT_S) is None:  # the first worker that ends has been left out, unless all end
                 raise BenchError(f"{job.folder.name}: not done in {TIMEOUT_S} s\n{job.log()}")
-        named = [event for event in read_history(job.folder).wrong if event.cause == "processor"]
-        steps = named[0].step - FIRST_WRONG_STEP + 1 if named and named[0].target_rank == rank else None
+        detections = [event for event in read_history(job.folder).wrong if event.cause == "processor"]
+        steps = detections[0].step - FIRST_WRONG_STEP + 1 if detections and detections[0].target_rank == rank else None
         findings.steps_until_found.setdefault(kind, []).append(steps)
-        PROGRESS.tell(f"{kind} on rank {rank}: " + (f"found in {steps} steps" if steps else "NOT left out"))
+        PROGRESS.report(f"{kind} on rank {rank}: " + (f"found in {steps} steps" if steps else "NOT left out"))
 
 
 def run_healthy(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
@@ -116,21 +116,21 @@ def measure_cost(starter: Starter, folder: Path, steps: int, findings: Findings)
     """Add the share of time that the checks take to `findings`, for a script's own loop and for the layer engine."""
     findings.costs["usual model"] = _cost_of_checks(_train(starter, folder / "cost", USUAL, steps))
     for name, stages in LAYOUTS.items():
-        PROGRESS.tell(f"{steps} healthy steps of {name}")
+        PROGRESS.report(f"{steps} healthy steps of {name}")
         settings = [f"--parallelism.stages={stages}", f"--training.steps={steps}"]
-        with MiniJob(starter, folder / f"cost-{stages}", workers=WORKERS, config=LAYERS, overrides=settings) as job:
+        with LocalJob(starter, folder / f"cost-{stages}", workers=WORKERS, config=LAYERS, overrides=settings) as job:
             findings.costs[name] = _cost_of_checks(job.wait(TIMEOUT_S))
 
 
 def _train(starter: Starter, folder: Path, sizes: tuple[int, int], steps: int) -> History:
     """Run a healthy job with frequent checks, and return its history. `sizes` is (model width, batch size)."""
-    PROGRESS.tell(f"{steps} healthy steps, of which every second one is checked")
-    words = _words(sizes, steps, f"--elasticity.recheck={SHARE_OF_HEALTHY}")
-    with MiniJob(starter, folder, workers=WORKERS, script=words) as job:
+    PROGRESS.report(f"{steps} healthy steps, of which every second one is checked")
+    args = _worker_args(sizes, steps, f"--elasticity.recheck={SHARE_OF_HEALTHY}")
+    with LocalJob(starter, folder, workers=WORKERS, script=args) as job:
         return job.wait(TIMEOUT_S)
 
 
-def _words(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
+def _worker_args(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
     """Return the Python arguments of a worker, for `sizes` (model width, batch size) and one further setting."""
     return [
         "-m",

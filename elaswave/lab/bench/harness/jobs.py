@@ -38,8 +38,8 @@ class FaultKind(StrEnum):
     JOIN = "join"  # another worker comes
 
 
-OF_NODES = (FaultKind.NODE, FaultKind.COORDINATOR)  # jobs are started on two nodes for these
-RETURNS = (FaultKind.KILL, FaultKind.TWO)
+NODE_FAULTS = (FaultKind.NODE, FaultKind.COORDINATOR)  # jobs are started on two nodes for these
+KINDS_WITH_REPLACEMENT = (FaultKind.KILL, FaultKind.TWO)
 """Faults whose victims are replaced and waited for. A hung worker may stay so: not all systems replace it."""
 
 
@@ -52,20 +52,20 @@ class InjectedFault:
     pids: Mapping[int, int] = field(default_factory=dict)
 
 
-def victims(blow: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
-    """Return the slots (worker numbers) that a fault of the kind `blow` hits.
+def victims(fault_kind: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
+    """Return the slots (worker numbers) that a fault of the kind `fault_kind` hits.
 
     Single victims change with each repetition; slot 0 is never hit alone.
     """
     half = workers // 2
     first = 1 + repetition % (workers - 1)
-    hurt: Mapping[FaultKind, Sequence[int]] = {
+    slots_by_kind: Mapping[FaultKind, Sequence[int]] = {
         FaultKind.TWO: sorted((first, first % (workers - 1) + 1)),
         FaultKind.NODE: range(half, workers),
         FaultKind.COORDINATOR: range(half),
         FaultKind.JOIN: (),
     }
-    return tuple(hurt.get(blow, (first,)))
+    return tuple(slots_by_kind.get(fault_kind, (first,)))
 
 
 HEALTHY_STEPS = 20  # most recent steps before the fault that tell how long a healthy step takes
@@ -113,27 +113,31 @@ def healthy_step_s(commits: Sequence[LoggedCommit], until: float, slots: Sequenc
     return median(later.t - earlier.t for earlier, later in typical or pairs)
 
 
-def next_commits(commits: Iterable[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
+def first_commits_after(
+    commits: Iterable[LoggedCommit], killed_t: float, slots: Sequence[int]
+) -> list[LoggedCommit] | None:
     """Return each survivor's first commit of an attempt that began after the kill; None while one is missing.
 
-    `killed` is the time of the kill, and `slots` has the survivors.
+    `killed_t` is the time of the kill, and `slots` has the survivors.
 
     An older attempt does not count: it may still be completed by a reduction that was over before the kill.
     """
-    return _first((commit for commit in commits if commit.begun > killed), slots)
+    return _first_of_each_slot((commit for commit in commits if commit.begun > killed_t), slots)
 
 
-def new_steps(commits: Sequence[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
+def first_new_commits(
+    commits: Sequence[LoggedCommit], killed_t: float, slots: Sequence[int]
+) -> list[LoggedCommit] | None:
     """Return each slot's first commit of a step that nobody committed before the restart; None while one is missing.
 
-    `killed` is the time of the fault. Steps that are repeated since the checkpoint don't count as a recovery.
+    `killed_t` is the time of the fault. Steps that are repeated since the checkpoint don't count as a recovery.
     """
-    old = {commit.pid for commit in commits if commit.t <= killed}
+    old = {commit.pid for commit in commits if commit.t <= killed_t}
     last = max((commit.step for commit in commits if commit.pid in old), default=0)
-    return _first((commit for commit in commits if commit.pid not in old and commit.step > last), slots)
+    return _first_of_each_slot((commit for commit in commits if commit.pid not in old and commit.step > last), slots)
 
 
-def _first(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[LoggedCommit] | None:
+def _first_of_each_slot(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[LoggedCommit] | None:
     """Return the first commit of each of the `slots`, in order of time; None if some slot has none."""
     by_slot: dict[int, LoggedCommit] = {}
     for commit in commits:
@@ -143,18 +147,18 @@ def _first(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[Logged
 
 
 def first_commit_of_replacement(
-    commits: Iterable[LoggedCommit], killed: float, slot: int, pid: int
+    commits: Iterable[LoggedCommit], killed_t: float, slot: int, pid: int
 ) -> LoggedCommit | None:
-    """Return the slot's first commit after the time `killed` by another process than the victim `pid`, if any."""
-    return next((c for c in commits if c.slot == slot and c.pid != pid and c.t > killed), None)
+    """Return the slot's first commit after the time `killed_t` by another process than the victim `pid`, if any."""
+    return next((c for c in commits if c.slot == slot and c.pid != pid and c.t > killed_t), None)
 
 
-def outcome(
+def recovery_cost(
     commits: Sequence[LoggedCommit],
-    struck_t: float,
+    injected_t: float,
     survivors: Sequence[int],
     recovered: LoggedCommit,
-    back_t: float | None,
+    replaced_t: float | None,
     since_t: float | None = None,
 ) -> RecoveryCost:
     """Compute what a fault has cost, from the job's commits before and after it. Times are wall seconds.
@@ -164,55 +168,55 @@ def outcome(
         survivors: the slots whose earlier steps tell how long a healthy step takes.
         recovered: the slowest survivor's first commit after the fault.
         back_t: when the last replacement or new worker first committed; None if none has.
-        since_t: when the fault began to cost time, if that was not at `struck_t`.
+        since_t: when the fault began to cost time, if that was not at `injected_t`.
     """
-    healthy_s = healthy_step_s(commits, struck_t, survivors)
-    since_t = struck_t if since_t is None else since_t
-    of_slot = [commit for commit in commits if commit.slot == recovered.slot and commit.t <= recovered.t]
-    last = next((commit for commit in reversed(of_slot) if commit.t <= since_t), None)
+    healthy_s = healthy_step_s(commits, injected_t, survivors)
+    since_t = injected_t if since_t is None else since_t
+    slot_commits = [commit for commit in commits if commit.slot == recovered.slot and commit.t <= recovered.t]
+    last_healthy = next((commit for commit in reversed(slot_commits) if commit.t <= since_t), None)
 
     def delay_s(t: float | None) -> float | None:
         """Return how much later the commit at time `t` came than it would have with healthy steps only."""
-        if last is None or t is None:
+        if last_healthy is None or t is None:
             return None
         step = max(commit.step for commit in commits if commit.t == t)
-        return t - last.t - (step - last.step) * healthy_s
+        return t - last_healthy.t - (step - last_healthy.step) * healthy_s
 
     return RecoveryCost(
-        struck_t=struck_t,
+        struck_t=injected_t,
         slot=recovered.slot,
         recovered_t=recovered.t,
         mttr_s=recovered.t - since_t,
         stall_s=recovered.t - since_t - healthy_s,
         cost_s=delay_s(recovered.t),
         healthy_step_s=healthy_s,
-        back_s=None if back_t is None else back_t - struck_t,
-        lost_s=delay_s(back_t),
+        back_s=None if replaced_t is None else replaced_t - injected_t,
+        lost_s=delay_s(replaced_t),
     )
 
 
-def joined(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> RecoveryCost | None:
+def join_cost(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> RecoveryCost | None:
     """Return the cost of a worker's join, which is the longest pause of a member; None until it has arrived.
 
     The new worker was started at `started_t`. It has the last slot, after the job's `workers` earlier ones.
     """
     members = range(workers)
-    came_t = next((commit.t for commit in commits if commit.slot == workers), math.inf)
-    if not {*members} <= {commit.slot for commit in commits if commit.t > came_t}:
+    arrived_t = next((commit.t for commit in commits if commit.slot == workers), math.inf)
+    if not {*members} <= {commit.slot for commit in commits if commit.t > arrived_t}:
         return None
     pauses = [
         (later.t - earlier.t, earlier.t, later)
         for slot in members
         for earlier, later in pairwise(commit for commit in commits if commit.slot == slot)
-        if later.t > started_t and earlier.t < came_t
+        if later.t > started_t and earlier.t < arrived_t
     ]
     _, since_t, end = max(pauses, key=lambda pause: pause[0])
-    return outcome(commits, started_t, members, end, came_t, since_t)
+    return recovery_cost(commits, started_t, members, end, arrived_t, since_t)
 
 
 START_TIMEOUT_S = 240.0
 STOP_TIMEOUT_S = 20.0
-TICK_S = 0.1  # between looks; the figures come from the workers' own stamps
+POLL_S = 0.1  # between looks; the figures come from the workers' own stamps
 TAIL_BYTES = 2000
 MONITOR_INTERVAL_S = 0.05
 """How often torchrun looks at its workers; as in `elaswave launch`, and half of torchrun's default."""
@@ -233,8 +237,8 @@ class Processes(ExitStack):
         self.folder = Path(tempfile.mkdtemp(prefix="elaswave-bench-"))
         self._started: dict[str, subprocess.Popen[bytes]] = {}
         self._may_end: set[str] = set()  # names of the processes whose exit is no error
-        self._watched: dict[int, int] = {}  # the pidfd of each worker, by pid
-        self.callback(self._clear)
+        self._pidfds: dict[int, int] = {}  # the pidfd of each worker, by pid
+        self.callback(self._clean_up)
 
     def start(self, name: str, module: str, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Run `python -m module arguments`, tied to this process's life; its output goes to a file."""
@@ -258,27 +262,27 @@ class Processes(ExitStack):
 
     def watch(self, pid: int) -> None:
         """Open a pidfd of a worker, so that it can be signalled safely and is killed at the end if it is left over."""
-        if pid not in self._watched:
+        if pid not in self._pidfds:
             with suppress(ProcessLookupError):
-                self._watched[pid] = linux.pidfd_open(pid)
+                self._pidfds[pid] = linux.pidfd_open(pid)
 
-    def send(self, pid: int, number: int) -> float:
+    def send(self, pid: int, signal_number: int) -> float:
         """Send a watched worker a signal; returns the wall seconds just before."""
-        if pid not in self._watched:
+        if pid not in self._pidfds:
             raise BenchError(f"worker {pid} was gone before it could be hurt")
         before = time.time()
-        linux.pidfd_send_signal(self._watched[pid], number)
+        linux.pidfd_send_signal(self._pidfds[pid], signal_number)
         return before
 
-    def starter_of(self, pid: int) -> str:
+    def parent_name(self, pid: int) -> str:
         """Return the name under which the parent of a process was started, or "" if it wasn't started here."""
-        starter = parent_pid(pid)
-        return next((name for name, process in self._started.items() if process.pid == starter), "")
+        parent = parent_pid(pid)
+        return next((name for name, process in self._started.items() if process.pid == parent), "")
 
-    def signal(self, name: str, number: int) -> None:
+    def signal(self, name: str, signal_number: int) -> None:
         """Send a signal to the process started under this name. From this call on, `wait` tolerates its end."""
         self._may_end.add(name)
-        self._started[name].send_signal(number)
+        self._started[name].send_signal(signal_number)
 
     def end(self, *names: str) -> float:
         """SIGKILL what was started under these names, all at once; returns the wall seconds just before."""
@@ -294,13 +298,13 @@ class Processes(ExitStack):
         self._may_end.add(name)
         return self._started[name].poll() if name in self._started else 0
 
-    def wait(self, look: Callable[[], Result | None], timeout_s: float, what: str) -> Result:
-        """Poll `look` until it returns something other than None, and return that.
+    def wait(self, poll: Callable[[], Result | None], timeout_s: float, what: str) -> Result:
+        """Poll `poll` until it returns something other than None, and return that.
 
         Raises BenchError, with the end of what was printed, when it took too long or a process ended by itself.
         """
         deadline = Deadline(timeout_s)
-        while (result := look()) is None:
+        while (result := poll()) is None:
             running = {name: process for name, process in self._started.items() if name not in self._may_end}
             ended = [name for name, process in running.items() if process.poll() is not None]
             if deadline.passed() or ended:
@@ -308,48 +312,48 @@ class Processes(ExitStack):
                 tails = {name: (self.folder / f"{name}.out").read_bytes()[-TAIL_BYTES:] for name in self._started}
                 outputs = (f"--- {name}\n{tail.decode(errors='replace')}" for name, tail in tails.items())
                 raise BenchError("\n".join([f"{what}: {why}", *outputs]))
-            time.sleep(TICK_S)
+            time.sleep(POLL_S)
         return result
 
-    def _clear(self) -> None:
+    def _clean_up(self) -> None:
         """Kill all started processes and any watched worker that outlives them, and remove the folder."""
         self.end(*self._started)
         deadline = Deadline(STOP_TIMEOUT_S)
-        for fd in self._watched.values():  # they die with their agents; a worker that did not ask for that is killed
+        for fd in self._pidfds.values():  # they die with their agents; a worker that did not ask for that is killed
             if not select.select([fd], [], [], min(1.0, deadline.left_s()))[0]:
                 linux.pidfd_send_signal(fd, signal.SIGKILL)
             os.close(fd)
-        self._watched.clear()
+        self._pidfds.clear()
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def run_python(what: str, words: Sequence[str], timeout_s: float, cwd: Path | None = None, **variables: str) -> str:
+def run_python(what: str, args: Sequence[str], timeout_s: float, cwd: Path | None = None, **variables: str) -> str:
     """Run `python WORDS...` with these further environment variables, and return its standard output.
 
     Raises BenchError, which calls it `what`, if it fails or takes too long.
     """
     options = {"cwd": cwd, "env": {**os.environ, **train.ON_LOOPBACK, **variables}, "timeout": timeout_s}
     try:
-        done = subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False, **options)
-    except subprocess.TimeoutExpired as late:
-        raise BenchError(f"{what}: not done in {timeout_s:.0f} s") from late
+        done = subprocess.run([sys.executable, *args], capture_output=True, text=True, check=False, **options)
+    except subprocess.TimeoutExpired as timeout:
+        raise BenchError(f"{what}: not done in {timeout_s:.0f} s") from timeout
     if done.returncode:
         raise BenchError(f"{what} ended with {done.returncode}:\n{(done.stdout + done.stderr)[-2 * TAIL_BYTES :]}")
     return done.stdout
 
 
-def torchrun_arguments(workers: int, *words: str, more: Sequence[str] = ()) -> list[str]:
+def torchrun_arguments(workers: int, *args: str, node_options: Sequence[str] = ()) -> list[str]:
     """Return the arguments of a torchrun that may restart its workers many times.
 
-    It runs a single node, unless `more` says otherwise.
+    It runs a single node, unless `node_options` says otherwise.
     """
     return [
-        *(more or ["--standalone"]),
+        *(node_options or ["--standalone"]),
         f"--nproc-per-node={workers}",
         "--max-restarts=100000",
         f"--monitor-interval={MONITOR_INTERVAL_S}",
         "-m",
-        *words,
+        *args,
     ]
 
 
@@ -360,18 +364,20 @@ def rendezvous(port: int, job: str, nodes: str) -> list[str]:
 class LoggedJob:
     """A training job of `workers` slots, numbered from 0, whose workers write an event for every committed step.
 
-    `word`: what they run, see `train`.
+    `program`: what they run, see `train`.
     """
 
     module = ""  # that runs the program, if it is another one than usual
-    returns: tuple[FaultKind, ...] = RETURNS  # blows after which it is waited for those who take the places of the lost
+    kinds_with_replacement: tuple[FaultKind, ...] = (
+        KINDS_WITH_REPLACEMENT  # blows after which it is waited for those who take the places of the lost
+    )
     warm_steps = HEALTHY_STEPS + 5  # before a fault
     fewest_warm_steps = 4  # where steps take seconds
 
-    def __init__(self, config: Config, workers: int, word: str) -> None:
+    def __init__(self, config: Config, workers: int, program: str) -> None:
         self._config = config
         self._workers = workers
-        self._word = word  # the name of the workers' program, see `train.program`
+        self._program = program  # the name of the workers' program, see `train.program`
         self._worker_options: dict[str, Any] = {}  # what a `train.Worker` knows besides the config
         self._commits: list[LoggedCommit] = []
 
@@ -383,8 +389,8 @@ class LoggedJob:
         self.warm_steps = self.fewest_warm_steps
         return self
 
-    def start(self, processes: Processes, blow: FaultKind) -> None:
-        """Start the job's processes, laid out so that a fault of the kind `blow` can be injected later."""
+    def start(self, processes: Processes, fault_kind: FaultKind) -> None:
+        """Start the job's processes, laid out so that a fault of the kind `fault_kind` can be injected later."""
         raise NotImplementedError
 
     def _launch(
@@ -394,35 +400,36 @@ class LoggedJob:
 
         `rendezvous` has torchrun's options for meeting other nodes, and `variables` are added to the environment.
         """
-        (module, *words), program_variables = train.program(
-            self._word, self._config, processes.folder, **self._worker_options
+        (module, *args), program_variables = train.program(
+            self._program, self._config, processes.folder, **self._worker_options
         )
-        arguments = torchrun_arguments(workers, self.module or module, *words, more=rendezvous)
+        arguments = torchrun_arguments(workers, self.module or module, *args, node_options=rendezvous)
         processes.start(
             name, "torch.distributed.run", arguments, {**program_variables, **train.FOR_DEEPSPEED, **variables}
         )
 
-    def _follow(self, folder: Path) -> None:
+    def _read_events_from(self, folder: Path) -> None:
         """Set the run folder whose events `commits` reads."""
         self.folder = folder
-        self._follower = Follower(folder)
+        self._event_reader = Follower(folder)
 
     def ready(self) -> bool:
         """Return whether all that the job needs before a fault is there, such as its standbys."""
         return True
 
-    def strike(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
-        """Inject a fault of the kind `blow` into the workers `pids`, or add a worker for a join; return its record."""
-        if blow is FaultKind.JOIN:
+    def inject(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
+        """Inject a fault of the kind `fault_kind` into the workers `pids`, or add a worker for a join; return its record."""
+        if fault_kind is FaultKind.JOIN:
             started_t = time.time()
             self._add_worker(processes)
-            return InjectedFault(blow=blow, t=started_t)
-        if blow in OF_NODES:
-            return InjectedFault(blow=blow, t=self._end_nodes(processes, blow, pids), pids=pids)
+            return InjectedFault(blow=fault_kind, t=started_t)
+        if fault_kind in NODE_FAULTS:
+            return InjectedFault(blow=fault_kind, t=self._end_nodes(processes, fault_kind, pids), pids=pids)
         times = [
-            processes.send(pid, signal.SIGSTOP if blow is FaultKind.HANG else signal.SIGKILL) for pid in pids.values()
+            processes.send(pid, signal.SIGSTOP if fault_kind is FaultKind.HANG else signal.SIGKILL)
+            for pid in pids.values()
         ]
-        return InjectedFault(blow=blow, t=times[0], pids=pids)
+        return InjectedFault(blow=fault_kind, t=times[0], pids=pids)
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
         raise NotImplementedError
@@ -430,13 +437,13 @@ class LoggedJob:
     def _add_worker(self, processes: Processes) -> None:
         self._start_node(processes, 1, 1)  # node number 1, with one worker
 
-    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+    def _end_nodes(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL the agents that started these workers, and return the wall seconds just before."""
-        return processes.end(*{processes.starter_of(pid) for pid in pids.values()})
+        return processes.end(*{processes.parent_name(pid) for pid in pids.values()})
 
     def commits(self) -> list[LoggedCommit]:
         """Read the workers' new events, and return all commits so far in order of time."""
-        for event in self._follower.poll():
+        for event in self._event_reader.poll():
             self._observe(event)
         self._commits.sort(key=lambda commit: commit.t)
         return self._commits
@@ -447,18 +454,20 @@ class LoggedJob:
         commit = LoggedCommit(slot=event["rank"], pid=event["pid"], step=event["step"], begun=t - event["step_s"], t=t)
         self._commits.append(commit)
 
-    def survivors(self, struck: InjectedFault) -> list[int]:
-        return [slot for slot in range(self._workers) if slot not in struck.pids]
+    def survivors(self, fault: InjectedFault) -> list[int]:
+        return [slot for slot in range(self._workers) if slot not in fault.pids]
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+    def recovery_cost(self, processes: Processes, fault: InjectedFault) -> RecoveryCost | None:
         """Return the fault's cost once the survivors have gone on and the expected replacements are back; else None."""
         commits = self.commits()
-        survivors = self.survivors(struck)
-        if struck.blow is FaultKind.JOIN:
-            return joined(commits, struck.t, self._workers)
-        recovered = next_commits(commits, struck.t, survivors)
-        returned = [first_commit_of_replacement(commits, struck.t, slot, pid) for slot, pid in struck.pids.items()]
-        if recovered is None or (struck.blow in self.returns and None in returned):
+        survivors = self.survivors(fault)
+        if fault.blow is FaultKind.JOIN:
+            return join_cost(commits, fault.t, self._workers)
+        recovered = first_commits_after(commits, fault.t, survivors)
+        replacement_commits = [
+            first_commit_of_replacement(commits, fault.t, slot, pid) for slot, pid in fault.pids.items()
+        ]
+        if recovered is None or (fault.blow in self.kinds_with_replacement and None in replacement_commits):
             return None
-        back_t = max((commit.t for commit in returned if commit is not None), default=None)
-        return outcome(commits, struck.t, survivors, recovered[-1], back_t)
+        replaced_t = max((commit.t for commit in replacement_commits if commit is not None), default=None)
+        return recovery_cost(commits, fault.t, survivors, recovered[-1], replaced_t)

@@ -49,8 +49,8 @@ class Starter:
 
     def __init__(self, *modules: str, **variables: str) -> None:
         """Start the fork server, which imports `modules` ahead. `variables` are added to every worker's environment."""
-        of_workers = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
-        self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
+        worker_variables = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
+        self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **worker_variables, **variables}
         trainer = StartedScript(
             ["-m", TRAINER_MODULE, "--config", os.devnull]
         )  # without a config, the trainer's parser would print an error
@@ -62,11 +62,11 @@ class Starter:
     def wait_for_imports(self) -> None:
         self._server.wait_for_imports()
 
-    def start(self, words: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
+    def start(self, args: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
         """Run `python WORDS...`, and add what it prints to `log`. Raises BenchError when it can't be forked."""
         with log.open("ab") as output:
             environment = {**self._environment, **variables}
-            process = self._server.fork(words, environment, output.fileno(), output.fileno())
+            process = self._server.fork(args, environment, output.fileno(), output.fileno())
         if process is None:
             raise BenchError("no worker was forked; is this machine busy with something else?")
         return process
@@ -75,13 +75,13 @@ class Starter:
         self._server.stop()
 
 
-class _Start(NamedTuple):
+class _WorkerStart(NamedTuple):
     worker_id: str
     mailbox: Mailbox
     successor_variables: dict[str, str]
 
 
-class MiniJob:
+class LocalJob:
     """One job on this machine, of a first node and perhaps others."""
 
     def __init__(
@@ -114,7 +114,7 @@ class MiniJob:
         (folder / "config.toml").write_text(config)
         configured = ["-m", module, "--config", str(folder / "config.toml"), "--run.progress", "false"]
         configured += ["--checkpoint.save_last", "false", *overrides]
-        self._words = script or configured
+        self._args = script or configured
         self._env = {"ELASWAVE_RUN_FOLDER": str(folder), **(variables or {})}
         if faults:
             (folder / "faults.toml").write_text(faults)
@@ -127,7 +127,7 @@ class MiniJob:
         self.running: dict[int, int] = {}  # local rank of each worker that has not ended, by pid; nodes share none
         self.standbys: set[int] = set()  # pids of those that have no local rank yet
         self.statuses: list[int] = []
-        self._last_started: dict[int, _Start] = {}  # by local rank
+        self._last_started: dict[int, _WorkerStart] = {}  # by local rank
         self._mailboxes: dict[int, Mailbox] = {}  # of each worker that has not ended, by pid
 
     def _make_node(self, seed: tuple[str, int], workers: int) -> NodeService:
@@ -136,8 +136,10 @@ class MiniJob:
         times = {"suspicion_s": self._suspicion_s, "grace_s": 0.05, "wait_for_workers_s": 30, "start_timeout_s": 60}
         recorder = Recorder((JsonlSink(self.folder, node_id=f"mini{self._num_nodes}"),))
         timeouts = Timeouts(heartbeat_s=0.1, **times)
-        least = 1 + self._guests
-        return _node(self.folder.name, workers, timeouts, recorder, seed=seed, min_nodes=least, folder=self.folder)
+        min_nodes = 1 + self._guests
+        return _node_service(
+            self.folder.name, workers, timeouts, recorder, seed=seed, min_nodes=min_nodes, folder=self.folder
+        )
 
     def start(self) -> None:
         """Start the first node with its workers, and a further node for each of the `guests`."""
@@ -176,22 +178,26 @@ class MiniJob:
         """Start a worker with this local rank and these extra environment variables, and return its pid."""
         node = self._nodes.get(local_rank, self.service)
         size = max(self._workers, local_rank + 1)
-        rank = {"LOCAL_RANK": str(local_rank), "RANK": str(local_rank), "WORLD_SIZE": str(size)}
-        last = self._last_started.get(local_rank)
-        of_successor = {} if last is None else successor.variables_after(last.mailbox, last.successor_variables)
+        rank_variables = {"LOCAL_RANK": str(local_rank), "RANK": str(local_rank), "WORLD_SIZE": str(size)}
+        predecessor = self._last_started.get(local_rank)
+        successor_variables = (
+            {}
+            if predecessor is None
+            else successor.variables_after(predecessor.mailbox, predecessor.successor_variables)
+        )
         mailbox = Mailbox()
         worker_id = {bootstrap.WORKER_ID: secrets.token_hex(6)}
         environment = {
             **self._env,
             **node.worker_env(),
-            **rank,
+            **rank_variables,
             **worker_id,
             **mailbox.variables,
-            **of_successor,
+            **successor_variables,
             **env,
         }
-        self._last_started[local_rank] = _Start(environment[bootstrap.WORKER_ID], mailbox, of_successor)
-        pid = self._starter.start(self._words, environment, self.folder / "workers.log").pid
+        self._last_started[local_rank] = _WorkerStart(environment[bootstrap.WORKER_ID], mailbox, successor_variables)
+        pid = self._starter.start(self._args, environment, self.folder / "workers.log").pid
         self._mailboxes[pid] = mailbox
         self.running[pid] = local_rank
         return pid
@@ -289,7 +295,7 @@ class MiniJob:
         self.stop()
 
 
-def _node(
+def _node_service(
     run_id: str,
     workers: int,
     timeouts: Timeouts,
@@ -321,11 +327,11 @@ def local_node(run_id: str, workers: int, timeouts: Timeouts) -> Iterator[dict[s
 
     Call it before this process has started threads. Raises BenchError when the service did not start.
     """
-    near, far = FORK.Pipe()
-    with near, Child(_serve, far, run_id, workers, timeouts):
-        far.close()
+    parent_end, child_end = FORK.Pipe()
+    with parent_end, Child(_run_node_service, child_end, run_id, workers, timeouts):
+        child_end.close()
         try:
-            environment = near.recv() if near.poll(START_TIMEOUT_S) else None
+            environment = parent_end.recv() if parent_end.poll(START_TIMEOUT_S) else None
         except EOFError:
             environment = None
         if environment is None:
@@ -333,10 +339,10 @@ def local_node(run_id: str, workers: int, timeouts: Timeouts) -> Iterator[dict[s
         yield environment
 
 
-def _serve(link: Connection, run_id: str, workers: int, timeouts: Timeouts) -> None:
-    """Run the node of `local_node` until this fork is killed, and send its workers' environment through `link`."""
+def _run_node_service(pipe: Connection, run_id: str, workers: int, timeouts: Timeouts) -> None:
+    """Run the node of `local_node` until this fork is killed, and send its workers' environment through `pipe`."""
     os.environ[VARIABLE] = secret = secrets.token_hex(16)
-    service = _node(run_id, workers, timeouts, Recorder())
+    service = _node_service(run_id, workers, timeouts, Recorder())
     service.start()
-    link.send({**service.worker_env(), VARIABLE: secret})
+    pipe.send({**service.worker_env(), VARIABLE: secret})
     signal.pause()

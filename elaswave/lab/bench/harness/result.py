@@ -39,7 +39,7 @@ class Spread:
     n: int
 
     def __str__(self) -> str:
-        return f"{_digits(self.median)} [{_digits(self.min)} .. {_digits(self.max)}]"
+        return f"{_format_number(self.median)} [{_format_number(self.min)} .. {_format_number(self.max)}]"
 
 
 Metrics = dict[str, Spread]
@@ -47,10 +47,10 @@ Metrics = dict[str, Spread]
 
 def spread(values: float | Iterable[float]) -> Spread:
     """Summarise repetitions, or a single one; raises ValueError when there are none."""
-    kept = [values] if isinstance(values, int | float) else list(values)
-    if not kept:
+    samples = [values] if isinstance(values, int | float) else list(values)
+    if not samples:
         raise ValueError("no repetition was measured")
-    return Spread(median=median(kept), min=min(kept), max=max(kept), n=len(kept))
+    return Spread(median=median(samples), min=min(samples), max=max(samples), n=len(samples))
 
 
 def summary(measured: Mapping[str, Mapping[str, float | Iterable[float]]]) -> dict[str, Metrics]:
@@ -58,23 +58,26 @@ def summary(measured: Mapping[str, Mapping[str, float | Iterable[float]]]) -> di
     return {name: {metric: spread(values) for metric, values in metrics.items()} for name, metrics in measured.items()}
 
 
-def gathered(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> dict[str, dict[str, list[float]]]:
+def values_by_contender(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> dict[str, dict[str, list[float]]]:
     """Regroup runs into one value per run, by contender and metric. All runs must have the same keys."""
     return {name: {key: [run[name][key] for run in runs] for key in metrics} for name, metrics in runs[0].items()}
 
 
-def complete(measured: Measured) -> dict[str, dict[str, list[float]]]:
+def complete_repetitions(measured: Measured) -> dict[str, dict[str, list[float]]]:
     """Return only the repetitions that all contenders have done. Raises ValueError when there are none."""
-    least = min((len(values) for metrics in measured.values() for values in metrics.values()), default=0)
-    if not least or not all(measured.values()):
+    num_complete = min((len(values) for metrics in measured.values() for values in metrics.values()), default=0)
+    if not num_complete or not all(measured.values()):
         raise ValueError("no repetition was measured")
-    return {name: {key: list(values[:least]) for key, values in each.items()} for name, each in measured.items()}
+    return {
+        name: {key: list(values[:num_complete]) for key, values in metrics_of_contender.items()}
+        for name, metrics_of_contender in measured.items()
+    }
 
 
 def paired_ratios(numerator: Sequence[float | None], denominator: Sequence[float | None]) -> list[float]:
     """Return the ratios of values from the same repetition. A repetition that failed on either side is left out."""
     pairs = zip(numerator, denominator, strict=True)
-    return [above / below for above, below in pairs if above is not None and below is not None and below > 0]
+    return [top / bottom for top, bottom in pairs if top is not None and bottom is not None and bottom > 0]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,10 +91,10 @@ class Target:
 
 
 def _target(
-    sign: str, is_met: Callable[[float, float], bool], name: str, of: float | Spread | None, goal: float
+    sign: str, is_met: Callable[[float, float], bool], name: str, measurement: float | Spread | None, goal: float
 ) -> Target:
-    """Return a target that compares the measurement `of`, or its median, with `goal`; `sign` shows the comparison."""
-    value = of.median if isinstance(of, Spread) else of
+    """Return a target that compares the measurement `measurement`, or its median, with `goal`; `sign` shows the comparison."""
+    value = measurement.median if isinstance(measurement, Spread) else measurement
     return Target(name=name, value=value, goal=f"{sign} {goal:g}", met=value is not None and is_met(value, goal))
 
 
@@ -125,7 +128,7 @@ class Result:
 
     def title(self, name: str) -> str:
         """Return the name of a row, or a note, as people see it."""
-        return _reworded(self.words.get(name, name), {**_KEYS_IN_NAMES, **self.words})
+        return _readable(self.words.get(name, name), {**_KEYS_IN_NAMES, **self.words})
 
 
 _SEPARATOR = re.compile("(, |: |; | / )")  # between the parts of a name
@@ -134,12 +137,12 @@ _WITHOUT_UNIT = {metric: words.partition(" (")[0] for metric, words in WORDS.ite
 _KEYS_IN_NAMES = {metric: words for metric, words in _WITHOUT_UNIT.items() if re.search("_|^mib$", metric)}
 
 
-def _reworded(name: str, words: Mapping[str, str]) -> str:
+def _readable(name: str, words: Mapping[str, str]) -> str:
     """Replace each part of a name for which there are words."""
     return "".join(words.get(part, part) for part in _SEPARATOR.split(name))
 
 
-def better_way(name: str, *, higher: str = "higher", lower: str = "lower", neither: str = "-") -> str:
+def better_direction(name: str, *, higher: str = "higher", lower: str = "lower", neither: str = "-") -> str:
     """Say which way is better for the first part of a name that is a known metric."""
     metric = next((part for part in _SEPARATOR.split(name) if part in WORDS), "")
     return higher if metric in HIGHER_IS_BETTER else lower if metric in LOWER_IS_BETTER else neither
@@ -159,20 +162,20 @@ def machine() -> dict[str, Any]:
     }
 
 
-def machine_text(on: Mapping[str, Any]) -> str:
-    load = "/".join(map(str, on["load_average"]))
-    return f"{on['cpu']}, {on['cores']} cores, {on['memory_gib']} GiB, torch {on['torch']}, load {load}."
+def machine_text(machine_info: Mapping[str, Any]) -> str:
+    load = "/".join(map(str, machine_info["load_average"]))
+    return f"{machine_info['cpu']}, {machine_info['cores']} cores, {machine_info['memory_gib']} GiB, torch {machine_info['torch']}, load {load}."
 
 
 def markdown_table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     return "\n".join("| " + " | ".join(line) + " |" for line in (header, ["---"] * len(header), *lines))
 
 
-def as_json(result: Result, on: Mapping[str, Any]) -> str:
-    """Return the result as one line of JSON, with `on`, the description of the `machine` that measured it."""
+def as_json(result: Result, machine_info: Mapping[str, Any]) -> str:
+    """Return the result as one line of JSON, with `machine_info`, the description of the `machine` that measured it."""
     values = asdict(result)
     medians = {name: values.median for name, values in result.ratios.items()}
-    values |= {"machine": on, "ratios": medians, "ratio_spreads": values["ratios"]}
+    values |= {"machine": machine_info, "ratios": medians, "ratio_spreads": values["ratios"]}
     del values["compact"], values["ratio_metric"], values["words"]  # which are about tables
     if not result.ratios_by_condition:
         del values["ratios_by_condition"]
@@ -183,8 +186,8 @@ def as_table(result: Result) -> RenderableType:
     """Render a result for the terminal: tables of its figures, ratios and targets, followed by its notes."""
     parts: list[RenderableType] = []
     if result.contenders:
-        parts += _medians(result, result.contenders) if result.compact else [_figures(result)]
-    parts += _medians(result, result.ratios_by_condition, result.ratio_metric)
+        parts += _median_tables(result, result.contenders) if result.compact else [_figures_table(result)]
+    parts += _median_tables(result, result.ratios_by_condition, result.ratio_metric)
     if result.ratios:
         parts.append(_table("ratios of paired repetitions", ("ratio", "value", "better"), _ratio_rows(result)))
     if result.targets:
@@ -196,7 +199,9 @@ def _ratio_rows(result: Result) -> Iterator[tuple[str, str, str]]:
     """Yield each ratio's name with what it compares, its value, and which of its two sides is the better one."""
     compared = f", {_WITHOUT_UNIT[result.ratio_metric]}" if result.ratio_metric else ""
     for name, values in result.ratios.items():
-        better = better_way(result.ratio_metric or name, higher="the first, if above 1", lower="the first, if below 1")
+        better = better_direction(
+            result.ratio_metric or name, higher="the first, if above 1", lower="the first, if below 1"
+        )
         yield result.title(name) + compared, str(values), better
 
 
@@ -208,7 +213,7 @@ def target_rows(result: Result) -> list[tuple[str, str, str, str]]:
     return [
         (
             result.title(target.name),
-            "-" if target.value is None or target.goal == HOLDS else _digits(target.value),
+            "-" if target.value is None or target.goal == HOLDS else _format_number(target.value),
             target.goal,
             "yes" if target.met else "NO",
         )
@@ -218,57 +223,65 @@ def target_rows(result: Result) -> list[tuple[str, str, str, str]]:
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], left: int = 1) -> Table:
     """Build a table whose first `left` columns are aligned left; the others, which have numbers, are aligned right."""
-    shown = (Column(name, justify="left" if at < left else "right", overflow="fold") for at, name in enumerate(columns))
-    table = Table(*shown, title=escape(title), title_justify="left")
+    aligned = (
+        Column(name, justify="left" if index < left else "right", overflow="fold") for index, name in enumerate(columns)
+    )
+    table = Table(*aligned, title=escape(title), title_justify="left")
     for row in rows:
         table.add_row(*row)
     return table
 
 
-def _figures(result: Result) -> Table:
+def _figures_table(result: Result) -> Table:
     table = _table(f"{result.bench}: median [min .. max]", ("contender", "what", "value", "better", "n"), [], left=2)
     for name, metrics in result.contenders.items():
         for metric, values in metrics.items():
             table.add_row(
                 result.title(name),
-                _reworded(metric, {**WORDS, **result.words}),
+                _readable(metric, {**WORDS, **result.words}),
                 str(values),
-                better_way(metric),
+                better_direction(metric),
                 str(values.n),
             )
         table.add_section()
     return table
 
 
-def _medians(result: Result, rows: Mapping[str, Metrics], metric_of_all: str = "") -> list[RenderableType]:
+def _median_tables(result: Result, rows: Mapping[str, Metrics], metric_of_all: str = "") -> list[RenderableType]:
     """Return compact tables with a row of medians for each contender.
 
     Adjacent contenders share a table if they have the same metrics, and the same prefix before a colon. With
     `metric_of_all`, the columns are conditions under which that one metric was taken.
     """
 
-    def kind(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
+    def group_key(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
         """Return the grouping key of a (name, metrics) row: its prefix before a colon, and its metrics' names."""
         return item[0].rpartition(": ")[0], tuple(item[1])
 
-    way = partial(better_way, higher="; higher is better", lower="; lower is better", neither="")
+    direction = partial(better_direction, higher="; higher is better", lower="; lower is better", neither="")
     return [
         _table(
             f"{group or result.bench}: medians",
             (
                 "contender",
-                *(_reworded(metric, {**WORDS, **result.words}) + way(metric_of_all or metric) for metric in metrics),
+                *(
+                    _readable(metric, {**WORDS, **result.words}) + direction(metric_of_all or metric)
+                    for metric in metrics
+                ),
             ),
             [
-                (result.title(name.rpartition(": ")[2]), *(_digits(of[metric].median) for metric in metrics))
-                for name, of in members
+                (
+                    result.title(name.rpartition(": ")[2]),
+                    *(_format_number(spreads[metric].median) for metric in metrics),
+                )
+                for name, spreads in members
             ],
         )
-        for (group, metrics), members in groupby(rows.items(), kind)
+        for (group, metrics), members in groupby(rows.items(), group_key)
     ]
 
 
-def _digits(value: float) -> str:
+def _format_number(value: float) -> str:
     """Format a number with at least three significant digits, and without an exponent."""
     if value == 0 or not math.isfinite(value):
         return f"{value:g}"
@@ -282,39 +295,39 @@ EVERY_S = 2.0  # after that, one in so many seconds
 class Progress:
     """Lines about a bench that is under way; silent outside of `begin` and `end`.
 
-    `so_far` makes a result of what was measured until now, for whoever stops the bench.
+    `partial_result` makes a result of what was measured until now, for whoever stops the bench.
     """
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self._clock = clock
         self._out: TextIO | None = None
-        # `_paid_s` limits the rate of lines: each one advances it by `EVERY_S`, and it can't pass the present time.
-        self._begun_s = self._paid_s = 0.0
+        # `_rate_limit_s` limits the rate of lines: each one advances it by `EVERY_S`, and it can't pass the present time.
+        self._begun_s = self._rate_limit_s = 0.0
         self.latest = ""  # the last message, even if it wasn't printed
-        self.num_told = 0
-        self.so_far: Callable[[], Result] | None = None
+        self.num_reports = 0
+        self.partial_result: Callable[[], Result] | None = None
 
     def begin(self, out: TextIO) -> None:
         """Start the bench's clock and print progress to `out` from now on, allowing a first burst of `LINES` lines."""
         self._out = out
-        self.so_far = None
+        self.partial_result = None
         self._begun_s = self._clock.monotonic()
-        self._paid_s = self._begun_s - LINES * EVERY_S
+        self._rate_limit_s = self._begun_s - LINES * EVERY_S
 
     def end(self) -> None:
-        self._out = self.so_far = None
+        self._out = self.partial_result = None
 
-    def tell(self, what: str, *, always: bool = False) -> None:
+    def report(self, message: str, *, always: bool = False) -> None:
         """Print what is done next, unless there have been too many lines lately."""
-        self.latest = what
-        self.num_told += 1
+        self.latest = message
+        self.num_reports += 1
         now = self._clock.monotonic()
         # A token bucket: a line costs `EVERY_S` seconds, and quiet time saves up for at most `LINES` lines.
-        paid_s = max(self._paid_s, now - LINES * EVERY_S) + EVERY_S
-        if self._out is None or (paid_s > now and not always):
+        next_limit_s = max(self._rate_limit_s, now - LINES * EVERY_S) + EVERY_S
+        if self._out is None or (next_limit_s > now and not always):
             return
-        self._paid_s = min(paid_s, now)
-        self._out.write(f"[{now - self._begun_s:6.0f} s] {what}\n")
+        self._rate_limit_s = min(next_limit_s, now)
+        self._out.write(f"[{now - self._begun_s:6.0f} s] {message}\n")
         self._out.flush()
 
 

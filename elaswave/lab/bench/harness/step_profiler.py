@@ -22,7 +22,7 @@ PARTS = (FORWARD, BACKWARD, SUMS, REDUCE, OPTIMIZER, GATHER, COMMIT, REST)
 """The parts of a step, in order: `sums` adds up gradients, `reduce` combines the gradients of all workers and takes
 their norm, `gather` gathers the weights, and `commit` verifies and copies the state. A rival without a part does that
 work in the part before, or not at all."""
-OF_STAGES = {
+PART_AT_POINT = {
     StepPart.FORWARD: FORWARD,
     StepPart.BACKWARD: BACKWARD,
     StepPart.REDUCE: REDUCE,
@@ -54,12 +54,12 @@ def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
     return None if handle < 0 else lambda: int.from_bytes(os.read(handle, 8), "little")
 
 
-class PartMeter:
+class StepProfiler:
     """A meter of instructions or processor time for each part of a step. It counts nothing before `begin`."""
 
     def __init__(self) -> None:
         self._count: Callable[[], int] = lambda: 0
-        self._taken = dict.fromkeys(PARTS, 0)
+        self._counts = dict.fromkeys(PARTS, 0)
         self._part = REST
         self._last_reading = 0
         self._unit = ""  # empty until `begin` chooses what to count
@@ -78,24 +78,24 @@ class PartMeter:
     def enter(self, part: str) -> None:
         """Charge the count since the last call to the current part, and begin `part`."""
         now = self._count()
-        self._taken[self._part] += now - self._last_reading
+        self._counts[self._part] += now - self._last_reading
         self._part = part
         self._last_reading = now
 
-    def follow(self, member: Any) -> None:
+    def attach(self, member: Any) -> None:
         """Patch a job's member, so that each point of a step that it reaches begins the matching part."""
         if not self._unit:
             return
         reach = member.reach
 
-        def entering(point: StepPart | Phase) -> None:
+        def reach_and_count(point: StepPart | Phase) -> None:
             if isinstance(point, StepPart):
-                self.enter(OF_STAGES[point])
+                self.enter(PART_AT_POINT[point])
             reach(point)
 
-        member.reach = entering
+        member.reach = reach_and_count
 
-    def take(self, steps: int) -> dict[str, float]:
+    def take_counts(self, steps: int) -> dict[str, float]:
         """Return the count per step of each part and of all parts since the last call, in millions, and reset it.
 
         The result is empty before `begin`.
@@ -103,9 +103,9 @@ class PartMeter:
         if not self._unit:
             return {}
         self.enter(REST)
-        by_part = {f"{part}_{self._unit}": 1e-6 * count / steps for part, count in self._taken.items()}
-        self._taken = dict.fromkeys(PARTS, 0)
+        by_part = {f"{part}_{self._unit}": 1e-6 * count / steps for part, count in self._counts.items()}
+        self._counts = dict.fromkeys(PARTS, 0)
         return by_part | {f"all_{self._unit}": sum(by_part.values())}
 
 
-METER = PartMeter()  # of this process
+PROFILER = StepProfiler()  # of this process

@@ -11,8 +11,8 @@ from elaswave.base.processes import cpu_seconds, io_bytes
 from elaswave.errors import BenchError
 from elaswave.lab.bench.harness.result import Progress
 
-LOOK_S = 10.0
-LOOKS = 12  # in a row without a movement
+CHECK_S = 10.0
+IDLE_CHECKS_MAX = 12  # in a row without a movement
 # Between two looks, heartbeats and polling stay below these.
 CPU_OF_ONE_S = 0.5
 CPU_OF_ALL_S = 5.0
@@ -24,7 +24,7 @@ class Usage(NamedTuple):
     io_bytes: int
 
 
-def has_moved(before: Mapping[int, Usage], now: Mapping[int, Usage]) -> bool:
+def has_progressed(before: Mapping[int, Usage], now: Mapping[int, Usage]) -> bool:
     """Return whether a process has begun, ended, computed, or moved data, as a download does.
 
     Both arguments are by pid.
@@ -47,7 +47,7 @@ def _usages_from(pid: int) -> dict[int, Usage]:
 
 
 @contextmanager
-def failing_at_standstill(progress: Progress, look_s: float = LOOK_S) -> Iterator[None]:
+def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
     """Raise BenchError in the main thread, wherever it waits, if the bench stands still within this context.
 
     An alarm signal does that, as benches fork and must have no threads.
@@ -58,21 +58,23 @@ def failing_at_standstill(progress: Progress, look_s: float = LOOK_S) -> Iterato
         yield
         return
     usages = _usages_from(os.getpid())
-    num_told = progress.num_told
-    still_looks = 0
+    num_reports = progress.num_reports
+    idle_checks = 0
 
-    def look(*_: object) -> None:
-        """Check for movement at each alarm, and raise BenchError after every `LOOKS` checks in a row without any."""
-        nonlocal usages, num_told, still_looks
+    def check(*_: object) -> None:
+        """Check for movement at each alarm, and raise BenchError after every `IDLE_CHECKS_MAX` checks in a row without any."""
+        nonlocal usages, num_reports, idle_checks
         before = usages
         usages = _usages_from(os.getpid())
-        still_looks = 0 if progress.num_told != num_told or has_moved(before, usages) else still_looks + 1
-        num_told = progress.num_told
-        if still_looks and still_looks % LOOKS == 0:  # a bench may note the error, and go on with another contender
-            raise BenchError(f"nothing has moved for {still_looks * look_s:g} s; the bench was at: {progress.latest}")
+        idle_checks = 0 if progress.num_reports != num_reports or has_progressed(before, usages) else idle_checks + 1
+        num_reports = progress.num_reports
+        if (
+            idle_checks and idle_checks % IDLE_CHECKS_MAX == 0
+        ):  # a bench may note the error, and go on with another contender
+            raise BenchError(f"nothing has moved for {idle_checks * check_s:g} s; the bench was at: {progress.latest}")
 
-    handler = signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, look_s, look_s)
+    handler = signal.signal(signal.SIGALRM, check)
+    signal.setitimer(signal.ITIMER_REAL, check_s, check_s)
     try:
         yield
     finally:

@@ -49,8 +49,8 @@ from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.job import Job, loop_of
-from elaswave.lab.bench.parts.accelerator_stress import SLEEP_S, STRAINS, frozen, half_dtype, strained_loop
-from elaswave.lab.bench.workloads.pipeline_loop import attempts_made
+from elaswave.lab.bench.parts.accelerator_stress import SLEEP_S, STRESS_FAULTS, frozen, half_dtype, stress_loop
+from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.bench.workloads.workload import Workload
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.state.numerics.threads import pin_threads
@@ -61,14 +61,14 @@ PLAIN = "torch alone"
 LOOP = "a loop of one's own"
 LAYERS = "layers"
 CONTENDERS = (PLAIN, LOOP, LAYERS)
-HIDDEN = "overlap of copying and reducing, 1 = the shorter is hidden"
+OVERLAP = "overlap of copying and reducing, 1 = the shorter is hidden"
 UNALIGNED = "4 bytes further on"
 SHIFTS = {UNALIGNED: 1, "256 bytes further on": 64}  # elements of float32
 SMALL = "small"  # the size for a device that is only pretended
-STEP_TOLD = "step_ms"
+STEP_TIME_PREFIX = "step_ms"
 
 
-def seconds(work: Callable[[], object]) -> float:
+def mean_seconds(work: Callable[[], object]) -> float:
     """Return the mean seconds of a call of `work`, including the device's work, after one call to warm up."""
     work()
     torch.accelerator.synchronize()
@@ -122,13 +122,13 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
         in_torch.add_fixed((values * (number - 2.3)).to(device), on_device)
     checks["exact sums have the bits of the CPU's"] = torch.equal(on_cpu, on_device.cpu())
     if device.type == "cuda":
-        checks["attention over a padded batch needs no table of all pairs"] = _attends_in_blocks(device)
+        checks["attention over a padded batch needs no table of all pairs"] = _is_attention_memory_efficient(device)
     if device.type in in_torch.KINDS:
         checks["Triton's kernels have the bits of torch's"] = not in_torch.why_not(device)
     return checks
 
 
-def _attends_in_blocks(device: torch.device, size: int = 4096, heads: int = 8) -> bool:
+def _is_attention_memory_efficient(device: torch.device, size: int = 4096, heads: int = 8) -> bool:
     """Return whether masked float32 attention runs without its scores in memory, as unmasked bfloat16 does."""
     x = torch.randn(1, heads, size, 64, device=device, requires_grad=True)
     mask = (torch.arange(size, device=device) < size - 9).expand(1, 1, size, size)
@@ -147,14 +147,18 @@ def attention(device: torch.device, *, small: bool) -> dict[str, float]:
     mask = torch.ones(x.size(2), x.size(2), dtype=torch.bool).tril().to(device)
     for name, is_deterministic in (("any kernel, ms", False), ("deterministic, ms", True)):
         torch.use_deterministic_algorithms(is_deterministic)
-        figures[name] = 1e3 * seconds(lambda: scaled_dot_product_attention(x, x, x, is_causal=True).sum().backward())
-        figures[f"masked, {name}"] = 1e3 * seconds(lambda: scaled_dot_product_attention(x, x, x, mask).sum().backward())
+        figures[name] = 1e3 * mean_seconds(
+            lambda: scaled_dot_product_attention(x, x, x, is_causal=True).sum().backward()
+        )
+        figures[f"masked, {name}"] = 1e3 * mean_seconds(
+            lambda: scaled_dot_product_attention(x, x, x, mask).sum().backward()
+        )
     return figures
 
 
 def _weights_after_training(device: torch.device, *, small: bool) -> list[bytes]:
     """Train a new model for three steps with plain torch, and return its parameters' bytes, to compare two runs."""
-    *_, model = _plain(config_for(small=small, steps=2), device)
+    *_, model = _plain_torch_steps(config_for(small=small, steps=2), device)
     return [parameter.detach().cpu().view(-1).view(torch.uint8).numpy().tobytes() for parameter in model.parameters()]
 
 
@@ -166,9 +170,9 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
     pageable = torch.empty(size)
     gigabytes = 4 * size / 1e9
     figures = {
-        "to pinned memory, GB/s": gigabytes / seconds(lambda: pinned.copy_(on_device, non_blocking=True)),
-        "from pinned memory, GB/s": gigabytes / seconds(lambda: on_device.copy_(pinned, non_blocking=True)),
-        "to plain memory, GB/s": gigabytes / seconds(lambda: pageable.copy_(on_device)),
+        "to pinned memory, GB/s": gigabytes / mean_seconds(lambda: pinned.copy_(on_device, non_blocking=True)),
+        "from pinned memory, GB/s": gigabytes / mean_seconds(lambda: on_device.copy_(pinned, non_blocking=True)),
+        "to plain memory, GB/s": gigabytes / mean_seconds(lambda: pageable.copy_(on_device)),
     }
     side = torch.Stream(device)
     width = 256 if small else 8192
@@ -184,12 +188,12 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
             pinned.copy_(on_device, non_blocking=True)
         compute()
 
-    figures["products alone, ms"] = 1e3 * seconds(compute)
-    figures["products with a copy behind them, ms"] = 1e3 * seconds(both)
-    return {**figures, **_over_links(device, 1 << 20 if small else 1 << 27)}
+    figures["products alone, ms"] = 1e3 * mean_seconds(compute)
+    figures["products with a copy behind them, ms"] = 1e3 * mean_seconds(both)
+    return {**figures, **_time_host_reduction(device, 1 << 20 if small else 1 << 27)}
 
 
-class Twins:
+class TwoRankStub:
     """A stand-in for a group of two members with the same values, which does the host's part of their reduction.
 
     It does as much of that as one process can.
@@ -205,33 +209,33 @@ class Twins:
         torch.add(x[start:stop], x[start:stop], out=out)
 
 
-def _over_links(device: torch.device, size: int) -> dict[str, float]:
+def _time_host_reduction(device: torch.device, size: int) -> dict[str, float]:
     """Time a reduction of device sums on the host, as the built-in transport does it, and its overlap with copies."""
     with ew.join(config_for(small=True, steps=1)) as job:
         staging = device_group.HostStaging(device, job.member.mesh)
-        twins = Twins()
+        stub = TwoRankStub()
         sums = torch.ones(size, dtype=torch.int64, device=device)
-        group = device_group.DeviceGroup(cast(Group, twins), staging)
-        part = sums.new_empty(size // 2)
+        group = device_group.DeviceGroup(cast(Group, stub), staging)
+        local_part = sums.new_empty(size // 2)
         block = min(size, 2 * device_group.TRANSFER_BLOCK)
         pinned, total = (device_copies.pinned(length, torch.int64, device=device) for length in (block, block // 2))
 
         def copy() -> None:
             for start in range(0, size, block):
                 pinned.copy_(sums[start : start + block], non_blocking=True)
-                part[start // 2 : (start + block) // 2].copy_(total, non_blocking=True)
+                local_part[start // 2 : (start + block) // 2].copy_(total, non_blocking=True)
 
         def reduce() -> None:
             for _ in range(0, size, block):
-                twins.reduce_scatter(pinned, total, [[(0, block // 2)]])
+                stub.reduce_scatter(pinned, total, [[(0, block // 2)]])
 
-        times = [seconds(work) for work in (copy, reduce, lambda: group.reduce_scatter(sums, part))]
+        times = [mean_seconds(work) for work in (copy, reduce, lambda: group.reduce_scatter(sums, local_part))]
     copied, reduced, both = (1e3 * time_s for time_s in times)
     return {
         "sums copied to the host and back, ms": copied,
         "sums reduced there, ms": reduced,
         "sums copied and reduced in blocks, ms": both,
-        HIDDEN: (copied + reduced - both) / min(copied, reduced),
+        OVERLAP: (copied + reduced - both) / min(copied, reduced),
     }
 
 
@@ -239,23 +243,31 @@ def step(device: torch.device, contender: str, *, small: bool) -> dict[str, floa
     """Train a few steps as one contender, and return its step time, peak memory and number of host waits."""
     count = 3 if small else 8
     config = config_for(small=small, steps=count + 1)
-    steps = _plain(config, device) if contender == PLAIN else _joined(config, {LOOP: _loop, LAYERS: _layers}[contender])
-    taken = []
-    waits = None
+    steps = (
+        _plain_torch_steps(config, device)
+        if contender == PLAIN
+        else _steps_in_job(config, {LOOP: _custom_loop_steps, LAYERS: _pipeline_steps}[contender])
+    )
+    step_times_s = []
+    num_syncs = None
     for number in range(count):
         began = time.perf_counter()
-        with _waits(device) as waited:
+        with _counting_host_syncs(device) as count_syncs:
             next(steps)
         if number == count - 1:
-            waits = waited()
+            num_syncs = count_syncs()
         torch.accelerator.synchronize()
-        taken.append(time.perf_counter() - began)
+        step_times_s.append(time.perf_counter() - began)
     # The first step is a warm-up.
-    return {"step_ms": 1e3 * median(taken[1:]), "memory_mib": devices.peak_memory(device) / 2**20, "host_waits": waits}
+    return {
+        "step_ms": 1e3 * median(step_times_s[1:]),
+        "memory_mib": devices.peak_memory(device) / 2**20,
+        "host_waits": num_syncs,
+    }
 
 
 @contextmanager
-def _waits(device: torch.device) -> Iterator[Callable[[], float | None]]:
+def _counting_host_syncs(device: torch.device) -> Iterator[Callable[[], float | None]]:
     """Yield a function that counts the host's implicit waits for the device; it returns None if that is unknown."""
     count = getattr(torch.get_device_module(device), "host_waits", None)  # a device may count them itself
     if count is not None:
@@ -274,7 +286,7 @@ def _waits(device: torch.device) -> Iterator[Callable[[], float | None]]:
             torch.cuda.set_sync_debug_mode("default")
 
 
-def _plain(config: Config, device: torch.device) -> Iterator[Any]:
+def _plain_torch_steps(config: Config, device: torch.device) -> Iterator[Any]:
     """Train with torch alone, as the baseline for step times, and yield the model after each step."""
     workload = Workload(config, device)
     optimizer = workload.optimizer(workload.model)
@@ -286,12 +298,12 @@ def _plain(config: Config, device: torch.device) -> Iterator[Any]:
         yield workload.model
 
 
-def _joined(config: Config, train: Callable[[Config, Job], Iterator[Any]]) -> Iterator[Any]:
+def _steps_in_job(config: Config, train: Callable[[Config, Job], Iterator[Any]]) -> Iterator[Any]:
     with ew.join(config) as job:
         yield from train(config, job)
 
 
-def _loop(config: Config, job: Job) -> Iterator[Any]:
+def _custom_loop_steps(config: Config, job: Job) -> Iterator[Any]:
     """Train with a script's own loop in an ElasWave job, and yield each step's loss."""
     workload = Workload(config, job.device)
     optimizer = workload.optimizer(workload.model)
@@ -306,10 +318,10 @@ def _loop(config: Config, job: Job) -> Iterator[Any]:
         yield step.total("loss")
 
 
-def _layers(config: Config, job: Job) -> Iterator[Any]:
+def _pipeline_steps(config: Config, job: Job) -> Iterator[Any]:
     """Train with the layer engine of an ElasWave job, and yield after each attempt at a step."""
     model = job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
-    return attempts_made(job, model, job.shard(optimizer_maker(config.optimizer), model))
+    return pipeline_steps(job, model, job.shard(optimizer_maker(config.optimizer), model))
 
 
 def learning(steps: int = 60) -> dict[str, list[float]]:
@@ -318,7 +330,7 @@ def learning(steps: int = 60) -> dict[str, list[float]]:
     for numerics in (Numerics.EXACT, Numerics.COMPACT):
         config = config_for(small=True, steps=steps)
         training = config.training.model_copy(update={"numerics": numerics})
-        losses[numerics] = list(_joined(config.model_copy(update={"training": training}), _loop))
+        losses[numerics] = list(_steps_in_job(config.model_copy(update={"training": training}), _custom_loop_steps))
     return losses
 
 
@@ -327,33 +339,33 @@ def learning(steps: int = 60) -> dict[str, list[float]]:
 STEPS = 30
 BATCHES = 2  # of each rank in a step of the Trainer
 TRAINERS = {"trainer": None, "zero": {"zero_optimization": {"stage": 3}}}  # kinds of jobs, and their DeepSpeed configs
-REPLACED_S = 40.0  # timeout for a lost worker to be replaced
-FORMS_S = 0.5  # time that a step leaves for a process group to form
+REPLACEMENT_TIMEOUT_S = 40.0  # timeout for a lost worker to be replaced
+GROUP_FORMING_S = 0.5  # time that a step leaves for a process group to form
 
 
-class Reader(nn.Module):
+class PaddedImageClassifier(nn.Module):
     """A classifier of pictures of different sizes: a convolution, then attention that leaves out the padding."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.read = nn.Conv2d(3, 64, 4, stride=4)
+        self.convolve = nn.Conv2d(3, 64, 4, stride=4)
         self.attend = nn.Linear(64, 192)
-        self.tell = nn.Linear(64, 10)
+        self.classify = nn.Linear(64, 10)
 
     def forward(self, pictures: torch.Tensor, sizes: torch.Tensor) -> torch.Tensor:
-        x = self.read(pictures).flatten(2).transpose(1, 2)
+        x = self.convolve(pictures).flatten(2).transpose(1, 2)
         query, key, value = self.attend(x).view(*x.shape[:2], 3, 4, 16).permute(2, 0, 3, 1, 4)
         mask = torch.arange(x.shape[1], device=x.device) < sizes[:, None, None, None]
-        return self.tell(scaled_dot_product_attention(query, key, value, mask).transpose(1, 2).flatten(2).mean(1))
+        return self.classify(scaled_dot_product_attention(query, key, value, mask).transpose(1, 2).flatten(2).mean(1))
 
 
-def _script(config: Config) -> Iterator[Job]:
+def _typical_script_steps(config: Config) -> Iterator[Job]:
     """Train like a typical script, which uses the GPU before it joins the job, and yield the job after each step."""
     torch.backends.cudnn.benchmark = True
     matrix = torch.ones(64, 64, device=devices.choose(devices.AUTO, int(os.environ.get("LOCAL_RANK", "0"))))
     (matrix @ matrix).sum().item()
     torch.manual_seed(0)
-    model = Reader()
+    model = PaddedImageClassifier()
     pictures = torch.randn(32, 3, 32, 32)
     data = TensorDataset(pictures, torch.randint(1, 65, (32,)), torch.randint(10, (32,)))
     with ew.join(config) as job:
@@ -368,10 +380,10 @@ def _script(config: Config) -> Iterator[Job]:
             yield job
 
 
-def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
+def _trainer(deepspeed: Any, after_step: Callable[[Job], None]) -> None:
     """Train a tiny GPT-2 with the Trainer, which evaluates before and during the training.
 
-    `after` is called after each step.
+    `after_step` is called after each step.
     """
     from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
 
@@ -380,7 +392,7 @@ def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
     class After(TrainerCallback):
         def on_step_end(self, *_: Any, **__: Any) -> None:
             assert trainer.job is not None
-            after(trainer.job)
+            after_step(trainer.job)
 
     class Arguments(TrainingArguments):
         @property
@@ -394,13 +406,25 @@ def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
     shared_outputs.sending_pays = lambda took_s, size: True
     set_seed(0)
     texts: Any = [dict.fromkeys(("input_ids", "labels"), (torch.arange(32) * (1 + n % 7) + n) % 64) for n in range(64)]
-    many = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": BATCHES}
-    often = {"max_steps": STEPS, "eval_steps": 4, "eval_strategy": "steps"}
-    quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "use_cpu": not torch.cuda.is_available()}
+    batch_options = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": BATCHES}
+    schedule_options = {"max_steps": STEPS, "eval_steps": 4, "eval_strategy": "steps"}
+    output_options = {
+        "report_to": [],
+        "disable_tqdm": True,
+        "save_strategy": "no",
+        "use_cpu": not torch.cuda.is_available(),
+    }
     has_bf16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported(including_emulation=False)
     trainer = Trainer(
         GPT2LMHeadModel(GPT2Config(vocab_size=64, n_positions=32, n_embd=64, n_layer=2, n_head=4)),
-        Arguments("trained", deepspeed=deepspeed, bf16=bool(deepspeed) and has_bf16, **many, **often, **quiet),
+        Arguments(
+            "trained",
+            deepspeed=deepspeed,
+            bf16=bool(deepspeed) and has_bf16,
+            **batch_options,
+            **schedule_options,
+            **output_options,
+        ),
         train_dataset=texts,
         eval_dataset=texts,
         compute_metrics=lambda outputs: {"right": float((outputs[0].argmax(-1) == outputs[1]).mean())},
@@ -413,46 +437,46 @@ def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
 def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
     """Train as a worker of a job of this kind, then print which GPU it used and how many processes are on that GPU."""
 
-    def after(job: Job) -> None:
+    def wait_for_replacements(job: Job) -> None:
         """Let lost workers be replaced, and process groups form, before such a short job is over."""
         client = job.member.client
-        deadline = Deadline(REPLACED_S)
+        deadline = Deadline(REPLACEMENT_TIMEOUT_S)
         if this_worker.is_replaying:
             return
         while len(client.newest_view.members) < workers:
             client.wait_view(client.newest_view.epoch, deadline)
-        is_short_of_workers = kind in STRAINS and len(loop_of(job).workers.ids) < workers
+        is_short_of_workers = kind in STRESS_FAULTS and len(loop_of(job).workers.ids) < workers
         if is_short_of_workers or (workers > 1 and job.member.collective_backend.used is Collectives.LINKS):
-            time.sleep(FORMS_S)
+            time.sleep(GROUP_FORMING_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)
     if kind in TRAINERS:
-        _trainer(TRAINERS[kind], after)
-    elif kind in STRAINS:
-        patient = config.elasticity.model_copy(update={"hang_s": 2 * SLEEP_S})  # or the sleeper would be replaced
-        config = config.model_copy(update={"elasticity": patient}) if kind == "sleep" else config
-        for joined in strained_loop(config, STRAINS[kind], workers, small=small):
-            after(joined)
+        _trainer(TRAINERS[kind], wait_for_replacements)
+    elif kind in STRESS_FAULTS:
+        long_timeout = config.elasticity.model_copy(update={"hang_s": 2 * SLEEP_S})  # or the sleeper would be replaced
+        config = config.model_copy(update={"elasticity": long_timeout}) if kind == "sleep" else config
+        for joined in stress_loop(config, STRESS_FAULTS[kind], workers, small=small):
+            wait_for_replacements(joined)
     elif kind == "script":
-        for joined in _script(config):
-            after(joined)
+        for joined in _typical_script_steps(config):
+            wait_for_replacements(joined)
     else:
         with ew.join(config) as joined:
-            for _ in (_layers if kind == "layers" else _loop)(config, joined):
-                after(joined)
+            for _ in (_pipeline_steps if kind == "layers" else _custom_loop_steps)(config, joined):
+                wait_for_replacements(joined)
     device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else devices.CPU
     serial = devices.serial(device)
-    used = ""
+    processes_by_gpu = ""
     if serial and shutil.which("nvidia-smi"):  # a line for each process on each GPU, where the driver tells
         command = ["nvidia-smi", "--query-compute-apps=gpu_uuid", "--format=csv,noheader"]
-        used = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    sys.stdout.write(f"gpu {serial or '-'} {used.count(serial) if serial else 0}\n")
+        processes_by_gpu = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    sys.stdout.write(f"gpu {serial or '-'} {processes_by_gpu.count(serial) if serial else 0}\n")
 
 
 def _is_slow(device: torch.device) -> bool:
     """Return whether the device is too slow for the full sizes, as an emulated one is, by timing a matrix product."""
     matrix = torch.ones(1024, 1024, device=device)
-    return seconds(lambda: matrix @ matrix) > SLOW_S
+    return mean_seconds(lambda: matrix @ matrix) > SLOW_S
 
 
 def _print(**output: Any) -> None:
@@ -468,7 +492,7 @@ def main() -> None:
             step_ms = import_module("elaswave.lab.bench.parts.accelerator_fsdp").sharded_step_ms(
                 contender, small=size == SMALL
             )
-            sys.stdout.write(f"{STEP_TOLD} {step_ms}\n")
+            sys.stdout.write(f"{STEP_TIME_PREFIX} {step_ms}\n")
         case ["devices"]:
             kinds = [kind for kind, _ in devices.kinds_and_sizes()]
             _print(found=kinds, small=bool(kinds) and _is_slow(devices.choose(devices.AUTO, 0)))

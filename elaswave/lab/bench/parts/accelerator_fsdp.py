@@ -67,19 +67,19 @@ def _steps_of_job(numerics: str, *, small: bool) -> Iterator[bool]:
         job.keep(model, optimizer)
         loader = DataLoader(TensorDataset(torch.arange(workers * BATCHES)))
         for step in job.steps(loader, batches_per_step=workers * BATCHES, steps=STEPS):
-            is_formed = workers == 1 or job.member.collective_backend.used is not Collectives.LINKS
-            yield is_formed and step.number.bit_count() > 1  # steps 1, 2, 4, 8, ... compute a batch twice
+            has_process_group = workers == 1 or job.member.collective_backend.used is not Collectives.LINKS
+            yield has_process_group and step.number.bit_count() > 1  # steps 1, 2, 4, 8, ... compute a batch twice
             _train_step(model, optimizer, x, step)
 
 
 def sharded_step_ms(contender: str, *, small: bool) -> float | None:
     """Return the median milliseconds of the last typical steps, by the device's own clock; None if there were none."""
     steps = _plain_steps(small=small) if contender == PLAIN else _steps_of_job(contender, small=small)
-    beginnings = list[tuple[torch.Event, bool]]()
+    step_starts = list[tuple[torch.Event, bool]]()
     for is_typical in steps:
         began = torch.Event(enable_timing=True)
         began.record()
-        beginnings.append((began, is_typical))
+        step_starts.append((began, is_typical))
     torch.accelerator.synchronize()
-    times_ms = [began.elapsed_time(ended) for (began, is_typical), (ended, _) in pairwise(beginnings) if is_typical]
+    times_ms = [began.elapsed_time(ended) for (began, is_typical), (ended, _) in pairwise(step_starts) if is_typical]
     return median(times_ms[-TIMED_STEPS:]) if times_ms else None

@@ -29,13 +29,13 @@ SMALL_BYTES = 16 << 20  # in place of gigabytes, on a device that is only preten
 KILL = "a worker is killed inside backward, with 1,500 launches in flight"
 KILL_WHEN_FULL = "the same with 95 % of the memory in use"
 SLEEP = "a worker sleeps 35 s in its last batch"
-STRAINS = {"backward": (KILL, KILL_WHEN_FULL), "sleep": (SLEEP,)}
+STRESS_FAULTS = {"backward": (KILL, KILL_WHEN_FULL), "sleep": (SLEEP,)}
 """The strains that happen in each kind of job, one after the other. Each leaves a file of its name in the present
 folder."""
 
 
-def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:
-    """Train a small model while the `strains`, faults named in `STRAINS`, happen one after the other.
+def stress_loop(config: Config, faults: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:
+    """Train a small model while the `faults`, faults named in `STRESS_FAULTS`, happen one after the other.
 
     Yields the job after each step. The strains change no bit of the result.
     """
@@ -47,13 +47,13 @@ def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small
         optimizer = torch.optim.AdamW(model.parameters())
         job.keep(model, optimizer)
         for step in job.steps(loader, batches_per_step=4, steps=STEPS):
-            _compute_batches(job, model, step, _due(job, strains, workers), small=small)
+            _compute_batches(job, model, step, _next_fault(job, faults, workers), small=small)
             optimizer.step()
             yield job
 
 
-def _due(job: Job, strains: Iterable[str], workers: int) -> str:
-    """Return the next fault of `strains` that has not happened yet, or "" if none is to happen in this step.
+def _next_fault(job: Job, faults: Iterable[str], workers: int) -> str:
+    """Return the next fault of `faults` that has not happened yet, or "" if none is to happen in this step.
 
     A fault is due only when all workers compute and a process group carried their last step.
     """
@@ -61,28 +61,28 @@ def _due(job: Job, strains: Iterable[str], workers: int) -> str:
         return ""
     if job.member.collective_backend.used is Collectives.LINKS:
         return ""
-    return next((strain for strain in strains if not Path(strain).exists()), "")
+    return next((fault for fault in faults if not Path(fault).exists()), "")
 
 
-def _compute_batches(job: Job, model: nn.Sequential, step: Any, strain: str, *, small: bool) -> None:
-    """Compute this worker's batches of a step, and make rank 1 die or sleep inside backward as `strain` says.
+def _compute_batches(job: Job, model: nn.Sequential, step: Any, fault: str, *, small: bool) -> None:
+    """Compute this worker's batches of a step, and make rank 1 die or sleep inside backward as `fault` says.
 
     Before a kill, all workers fill their stream with launches, and for `KILL_WHEN_FULL` their memory, too. An empty
-    `strain` means a healthy step.
+    `fault` means a healthy step.
     """
-    ballast = _ballast(job, small=small) if strain == KILL_WHEN_FULL else None
-    is_victim = bool(strain) and loop_of(job).workers.group.rank == 1
-    launches_per_layer = LAUNCHES // LAYERS if strain in (KILL, KILL_WHEN_FULL) else 0
+    filler = _fill_device_memory(job, small=small) if fault == KILL_WHEN_FULL else None
+    is_victim = bool(fault) and loop_of(job).workers.group.rank == 1
+    launches_per_layer = LAUNCHES // LAYERS if fault in (KILL, KILL_WHEN_FULL) else 0
     for (batch,) in step:
         x = device_copies.copy_to_device(batch, job.device)
         for layer in model:
             x = layer(x).tanh()
             for _ in range(launches_per_layer):
                 x = x * 1.0  # one more kernel launch in forward and backward, which changes no value
-        if is_victim and (strain != SLEEP or _is_last_batch(job, step)):
-            x.register_hook(lambda _: _strike(strain))
+        if is_victim and (fault != SLEEP or _is_last_batch(job, step)):
+            x.register_hook(lambda _: _inject(fault))
         x.square().mean().backward()
-    del ballast
+    del filler
 
 
 def _is_last_batch(job: Job, step: Any) -> bool:
@@ -91,17 +91,17 @@ def _is_last_batch(job: Job, step: Any) -> bool:
     return loop.assignment.current == loop.assignment.even_share(len(step.batches))[-1]
 
 
-def _strike(strain: str) -> None:
-    """Inject the fault `strain`: sleep, or kill this worker. A file of that name keeps it from happening twice."""
-    if Path(strain).exists():  # a batch may be computed twice
+def _inject(fault: str) -> None:
+    """Inject the fault `fault`: sleep, or kill this worker. A file of that name keeps it from happening twice."""
+    if Path(fault).exists():  # a batch may be computed twice
         return
-    time.sleep(SLEEP_S if strain == SLEEP else HEAD_START_S)
-    Path(strain).touch()
-    if strain != SLEEP:
+    time.sleep(SLEEP_S if fault == SLEEP else HEAD_START_S)
+    Path(fault).touch()
+    if fault != SLEEP:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _ballast(job: Job, *, small: bool) -> torch.Tensor:
+def _fill_device_memory(job: Job, *, small: bool) -> torch.Tensor:
     """Allocate this worker's share of the memory that fills its device."""
     free, total = devices.memory(job.device)
     sharers = -(-job.member.size // torch.accelerator.device_count())  # workers per device, rounded up

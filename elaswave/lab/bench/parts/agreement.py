@@ -11,7 +11,7 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.reports import concatenation, exchange, maxima
 from elaswave.communicator.tree import CHILDREN_MAX
 from elaswave.config import Transport
-from elaswave.lab.bench.harness.forked import Rank, run_ranks
+from elaswave.lab.bench.harness.forked import ForkedRank, run_ranks
 from elaswave.lab.bench.parts.communicator_rebuild import world
 
 MEMBERS = CHILDREN_MAX + 1
@@ -25,12 +25,12 @@ ROW = {f"finding {number}": None for number in range(12)}
 def measure() -> dict[str, float]:
     """Measure the CPU time of the workers' exchange of reports in a step: per level of its tree, and per worker."""
     # Rank 0, the tree's root, is timed with small and with large reports; the difference gives the cost per worker.
-    (few_s, many_s), *_ = run_ranks(MEMBERS, _take_part, TIMEOUT_S)
+    (few_s, many_s), *_ = run_ranks(MEMBERS, _time_on_rank, TIMEOUT_S)
     few, many = SUBTREES
     return {"level_ms": 1e3 * few_s, "per_worker_us": 1e6 * (many_s - few_s) / (MEMBERS * (many - few))}
 
 
-def _take_part(process: Rank) -> list[float]:
+def _time_on_rank(process: ForkedRank) -> list[float]:
     """Connect one forked rank to the others over TCP, and return an agreement's median CPU seconds for each subtree.
 
     The subtrees have the sizes in `SUBTREES`.

@@ -24,7 +24,7 @@ from elaswave.communicator.dynamic import Mesh
 from elaswave.communicator.group import GroupSpec
 from elaswave.config import Transport
 from elaswave.errors import BenchError
-from elaswave.lab.bench.harness.forked import Rank, run_ranks
+from elaswave.lab.bench.harness.forked import ForkedRank, run_ranks
 from elaswave.lab.bench.harness.result import Measured, Result, Spread, Target, at_least, below, paired_ratios, spread
 from elaswave.lab.bench.train import LOOPBACK, ON_LOOPBACK
 
@@ -59,10 +59,11 @@ def build_groups(store: Store, prefix: str, rank: int, alive: Sequence[int], gro
     """Initialize torch.distributed among `alive` and create all groups; returns this rank's of more than one member."""
     position = {member: index for index, member in enumerate(alive)}
     timeout = timedelta(seconds=TIMEOUT_S)
-    where = {"store": PrefixStore(prefix, store), "rank": position[rank], "world_size": len(alive)}
-    dist.init_process_group("gloo", timeout=timeout, **where)
+    options = {"store": PrefixStore(prefix, store), "rank": position[rank], "world_size": len(alive)}
+    dist.init_process_group("gloo", timeout=timeout, **options)
     created = {
-        name: dist.new_group([position[member] for member in of if member in position]) for name, of in groups.items()
+        name: dist.new_group([position[member] for member in members if member in position])
+        for name, members in groups.items()
     }
     return {
         name: group
@@ -71,7 +72,7 @@ def build_groups(store: Store, prefix: str, rank: int, alive: Sequence[int], gro
     }
 
 
-def rebuild_in_part(rank: int, survivors: Groups) -> dict[str, Any]:
+def rebuild_with_new_group(rank: int, survivors: Groups) -> dict[str, Any]:
     """Rebuild groups that have lost a member, inside torch's world, which still contains the lost rank."""
     own_groups = {name: list(members) for name, members in survivors.items() if rank in members and len(members) > 1}
     return {name: dist.new_group(members, use_local_synchronization=True) for name, members in own_groups.items()}
@@ -87,36 +88,45 @@ def rebuild_bare(store: Store, prefix: str, rank: int, survivors: Groups) -> dic
     }
 
 
-class Contestant:
+class RebuildTimer:
     """One forked rank, which times every way of repairing its groups after the last rank has failed."""
 
-    def __init__(self, me: Rank, listener: socket.socket) -> None:
+    def __init__(self, process: ForkedRank, listener: socket.socket) -> None:
         """Work out this rank's groups before and after the failure, and open its store and meshes. Collective.
 
         Rank 0 hosts torch's TCP store on `listener`, as the store itself would listen on all interfaces.
         """
         torch.set_num_threads(1)
         os.environ.update(ON_LOOPBACK)
-        self.me = me
-        self.lost = me.size - 1
-        self.groups = groups_of(me.size)
-        self.survivors = {name: [rank for rank in of if rank != self.lost] for name, of in self.groups.items()}
-        self.repaired = {name: of for name, of in self.survivors.items() if self.lost in self.groups[name]}
+        self.process = process
+        self.failed_rank = process.size - 1
+        self.groups = groups_of(process.size)
+        self.survivors = {
+            name: [rank for rank in members if rank != self.failed_rank] for name, members in self.groups.items()
+        }
+        self.affected_groups = {
+            name: members for name, members in self.survivors.items() if self.failed_rank in self.groups[name]
+        }
         # This rank's groups, beginning with those that lose a member.
-        self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
+        self.own_groups = sorted(
+            (n for n, members in self.groups.items() if process.rank in members),
+            key=lambda n: n not in self.affected_groups,
+        )
         timeout = timedelta(seconds=TIMEOUT_S)
         self.store = dist.TCPStore(
             LOOPBACK,
             listener.getsockname()[1],
             None,
-            me.rank == 0,
+            process.rank == 0,
             timeout,
             wait_for_workers=False,
-            master_listen_fd=listener.detach() if me.rank == 0 else None,
+            master_listen_fd=listener.detach() if process.rank == 0 else None,
         )
-        self.laps: dict[str, list[tuple[float, float, float]]] = {name: [] for name in CONTENDERS}
-        self.meshes = {name: mesh(me, kind) for name, kind in ((EDIT, Transport.SHM), (EDIT_TCP, Transport.TCP))}
-        self.addresses = {name: self.me.exchange(links.address) for name, links in self.meshes.items()}
+        self.timings: dict[str, list[tuple[float, float, float]]] = {name: [] for name in CONTENDERS}
+        self.meshes = {name: mesh(process, kind) for name, kind in ((EDIT, Transport.SHM), (EDIT_TCP, Transport.TCP))}
+        self.addresses = {
+            name: self.process.all_gather(communicator.address) for name, communicator in self.meshes.items()
+        }
         self._numbers = count(1)  # unique numbers for mesh epochs and store prefixes
 
     def run(self, repetitions: int) -> dict[str, list[tuple[float, float, float]]]:
@@ -126,126 +136,132 @@ class Contestant:
         the former.
         """
         for name in self.meshes:
-            self._prepare(name, self.groups)()
+            self._prepare_edit(name, self.groups)()
         for repetition in range(repetitions + 1):  # the first warms everything up
             first = repetition % len(CONTENDERS)
             for name in CONTENDERS[first:] + CONTENDERS[:first]:
-                (self._edited if name in self.meshes else self._time_rebuild)(name)
-        for links in self.meshes.values():
-            links.close()
-        return {name: laps[-repetitions:] for name, laps in self.laps.items()}
+                (self._time_edit if name in self.meshes else self._time_rebuild)(name)
+        for communicator in self.meshes.values():
+            communicator.close()
+        return {name: timings[-repetitions:] for name, timings in self.timings.items()}
 
-    def _timed(self, name: str, repair: Callable[[], AllReduce]) -> None:
+    def _time_repair(self, name: str, repair: Callable[[], AllReduce]) -> None:
         """Time one repair with the first use of the repaired groups, then the use of the others, as a lap of `name`.
 
         `repair` returns a function that all-reduces in a group. All ranks call this; the lost one only waits. Raises
         BenchError if a sum is wrong.
         """
-        tensors = {group: torch.ones(ELEMENTS) for group in self.order}
-        own_groups = [group for group in self.order if len(self.survivors[group]) > 1]
-        start = self.me.meet()
-        if self.me.rank == self.lost:
-            self._meet_later()
-            self.me.meet()
+        tensors = {group: torch.ones(ELEMENTS) for group in self.own_groups}
+        live_groups = [group for group in self.own_groups if len(self.survivors[group]) > 1]
+        start = self.process.barrier()
+        if self.process.rank == self.failed_rank:
+            self._delayed_barrier()
+            self.process.barrier()
             return
         cpu_s = time.process_time()
         all_reduce = repair()
-        for group in own_groups:
-            if group in self.repaired:
+        for group in live_groups:
+            if group in self.affected_groups:
                 all_reduce(group, tensors[group])
         repaired_s = time.monotonic() - start
         cpu_s = time.process_time() - cpu_s
-        start = self._meet_later()
-        for group in own_groups:
-            if group not in self.repaired:
+        start = self._delayed_barrier()
+        for group in live_groups:
+            if group not in self.affected_groups:
                 all_reduce(group, tensors[group])
-        self.laps[name].append((repaired_s, time.monotonic() - start, cpu_s))
-        self._meet_later()
-        for group in own_groups:
+        self.timings[name].append((repaired_s, time.monotonic() - start, cpu_s))
+        self._delayed_barrier()
+        for group in live_groups:
             if float(tensors[group][0]) != len(self.survivors[group]):
                 raise BenchError(f"{name}: the sum in group {group} is wrong: {float(tensors[group][0])}")
 
-    def _meet_later(self) -> float:
+    def _delayed_barrier(self) -> float:
         """Pause briefly, then meet the other ranks.
 
         Without the pause, ranks that are done would wake the parent, which takes CPU time from ranks that are still
         timed.
         """
         time.sleep(QUIET_S)
-        return self.me.meet()
+        return self.process.barrier()
 
     def _time_rebuild(self, name: str) -> None:
         """Time a rebuild of torch's process groups, which have been used and still contain the lost rank."""
         os.environ[LAZY] = str(int(name == FULL_LAZY))  # gloo reads it when it makes a device
-        rank = self.me.rank
-        everyone = range(self.me.size)
+        rank = self.process.rank
+        everyone = range(self.process.size)
         first, second = (f"attempt-{next(self._numbers)}" for _ in range(2))
         groups: dict[str, Any] = {**build_groups(self.store, first, rank, everyone, self.groups)}
-        for group in self.order:
+        for group in self.own_groups:
             dist.all_reduce(torch.ones(ELEMENTS), group=groups[group])
         if name in (FULL, FULL_LAZY):
             groups.clear()
 
         def repair() -> AllReduce:
             if name == PARTIAL:
-                groups.update(rebuild_in_part(rank, self.repaired))
+                groups.update(rebuild_with_new_group(rank, self.affected_groups))
             elif name == PARTIAL_BARE:
-                groups.update(rebuild_bare(self.store, second, rank, self.repaired))
+                groups.update(rebuild_bare(self.store, second, rank, self.affected_groups))
             else:
                 dist.destroy_process_group()
                 groups.update(build_groups(self.store, second, rank, everyone[:-1], self.groups))
             return lambda group, x: groups[group].allreduce([x]).wait()
 
-        self._timed(name, repair)
+        self._time_repair(name, repair)
         groups.clear()
         dist.destroy_process_group()
-        self.me.meet()
+        self.process.barrier()
 
-    def _prepare(self, name: str, groups: Groups) -> Callable[[], None]:
+    def _prepare_edit(self, name: str, groups: Groups) -> Callable[[], None]:
         """Return a call that edits the mesh to these groups in the next epoch, with its arguments computed ahead."""
         members = {member for group in groups.values() for member in group}
-        specs = {group: GroupSpec(tuple(map(worker_id, of))) for group, of in groups.items() if self.me.rank in of}
+        specs = {
+            group: GroupSpec(tuple(map(worker_id, ranks)))
+            for group, ranks in groups.items()
+            if self.process.rank in ranks
+        }
         addresses = {worker_id(member): self.addresses[name][member] for member in members}
         return partial(self.meshes[name].edit, next(self._numbers), addresses, specs)
 
-    def _edited(self, name: str) -> None:
+    def _time_edit(self, name: str) -> None:
         """Time an edit of the mesh that removes the lost rank, then add that rank again for the next lap."""
-        links = self.meshes[name]
-        shrink = self._prepare(name, self.survivors)
+        communicator = self.meshes[name]
+        shrink = self._prepare_edit(name, self.survivors)
 
         def repair() -> AllReduce:
             shrink()
-            return lambda group, x: links.group(group).all_reduce(x)
+            return lambda group, x: communicator.group(group).all_reduce(x)
 
-        self._timed(name, repair)
-        grow = self._prepare(name, self.groups)
-        links.poll()
-        if self.me.rank == self.lost:
-            links.wait(lambda: not links.links)  # the survivors have closed them
-        self.me.meet()
+        self._time_repair(name, repair)
+        grow = self._prepare_edit(name, self.groups)
+        communicator.poll()
+        if self.process.rank == self.failed_rank:
+            communicator.wait(lambda: not communicator.links)  # the survivors have closed them
+        self.process.barrier()
         grow()
-        for group in self.order:
-            links.group(group).all_reduce(torch.ones(ELEMENTS))
-        self.me.meet()
+        for group in self.own_groups:
+            communicator.group(group).all_reduce(torch.ones(ELEMENTS))
+        self.process.barrier()
 
 
 def worker_id(rank: int) -> str:
     return f"{rank:012x}"
 
 
-def mesh(me: Rank, transport: Transport) -> Mesh:
+def mesh(process: ForkedRank, transport: Transport) -> Mesh:
     """Create this rank's end of a communicator between forked ranks."""
     return Mesh(
-        worker_id=worker_id(me.rank), host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S
+        worker_id=worker_id(process.rank), host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S
     )
 
 
-def world(me: Rank, transport: Transport) -> Mesh:
+def world(process: ForkedRank, transport: Transport) -> Mesh:
     """Create this rank's end of a communicator with one group of all ranks, named `world`."""
-    links = mesh(me, transport)
-    ids = tuple(map(worker_id, range(me.size)))
-    links.edit(1, dict(zip(ids, me.exchange(links.address), strict=True)), {"world": GroupSpec(ids)})
-    return links
+    communicator = mesh(process, transport)
+    ids = tuple(map(worker_id, range(process.size)))
+    communicator.edit(
+        1, dict(zip(ids, process.all_gather(communicator.address), strict=True)), {"world": GroupSpec(ids)}
+    )
+    return communicator
 
 
 def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str, list[float]]]:
@@ -256,9 +272,11 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
     measured = {}
     # The last rank plays the failed one, and has no times.
     with socket.create_server((LOOPBACK, 0)) as listener:
-        survivors = run_ranks(size, lambda me: Contestant(me, listener).run(repetitions), timeout_s)[:-1]
+        survivors = run_ranks(size, lambda process: RebuildTimer(process, listener).run(repetitions), timeout_s)[:-1]
     for name in CONTENDERS:
-        repaired, others, cpu = np.moveaxis(1e3 * np.array([laps[name] for laps in survivors]), 2, 0)  # (ranks, laps)
+        repaired, others, cpu = np.moveaxis(
+            1e3 * np.array([timings[name] for timings in survivors]), 2, 0
+        )  # (ranks, laps)
         measured[name] = {
             "recovered_ms": repaired.max(0).tolist(),
             "every_group_used_ms": (repaired.max(0) + others.max(0)).tolist(),
@@ -272,9 +290,9 @@ def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
     repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
     repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
     ratios = {
-        f"{n} / {EDIT}, {size} ranks": spread(paired_ratios(of, repaired[EDIT]))
-        for n, of in repaired.items()
-        if n != EDIT
+        f"{contender} / {EDIT}, {size} ranks": spread(paired_ratios(times_ms, repaired[EDIT]))
+        for contender, times_ms in repaired.items()
+        if contender != EDIT
     }
     used = {name: measured[name]["every_group_used_ms"] for name in (EDIT, FULL, FULL_LAZY)}
     for name in (FULL, FULL_LAZY):
@@ -287,8 +305,8 @@ def targets_of(result: Result, sizes: Sequence[int]) -> list[Target]:
     targets = []
     for size in (size for size in sizes if size >= 16):
         for name, goal in ((FULL, 82), (BEST_PARTIAL, 3.6)):
-            beside = f"{name} / {EDIT}, {size} ranks"
-            targets.append(at_least(beside, result.ratios[beside], goal))
+            ratio_name = f"{name} / {EDIT}, {size} ranks"
+            targets.append(at_least(ratio_name, result.ratios[ratio_name], goal))
     if 32 in sizes:
         targets.append(below("edit at 32 ranks, ms", result.contenders[EDIT]["recovered_ms, 32 ranks"], 15))
     return targets

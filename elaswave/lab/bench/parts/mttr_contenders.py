@@ -25,23 +25,23 @@ from elaswave.run.events import Kind, Recorder
 class ElasWaveJob(LoggedJob):
     """A program in a job of ElasWave, of one torchrun or two, with as many warm spares as the config says."""
 
-    returns = (*jobs.RETURNS, FaultKind.HANG)
+    kinds_with_replacement = (*jobs.KINDS_WITH_REPLACEMENT, FaultKind.HANG)
     fewest_warm_steps = 9  # steps 1, 2, 4 and 8 have extra checks: they are neither typical, nor a cost of the fault
 
-    def __init__(self, config: Config, workers: int, word: str) -> None:
-        super().__init__(config, workers, word)
+    def __init__(self, config: Config, workers: int, program: str) -> None:
+        super().__init__(config, workers, program)
         self._rendezvous = list[str]()
         self._nodes = 1
         self._epochs = dict[int, int]()  # by rank: the view number of its last commit
-        self._spares = 0  # how many standbys have become ready
+        self._num_ready_standbys = 0  # how many standbys have become ready
 
-    def start(self, processes: Processes, blow: FaultKind) -> None:
-        """Start the job on one torchrun, or on two if the coming fault `blow` kills a whole node."""
+    def start(self, processes: Processes, fault_kind: FaultKind) -> None:
+        """Start the job on one torchrun, or on two if the coming fault `fault_kind` kills a whole node."""
         half = self._workers // 2
-        self._nodes = 2 if blow in jobs.OF_NODES else 1
+        self._nodes = 2 if fault_kind in jobs.NODE_FAULTS else 1
         counts = [half, self._workers - half] if self._nodes > 1 else [self._workers]
         self._rendezvous = jobs.rendezvous(free_port(), "bench", f"{self._nodes}:{self._nodes + 1}")
-        self._follow(processes.folder / "runs" / "latest")
+        self._read_events_from(processes.folder / "runs" / "latest")
         for number, workers in enumerate(counts):
             self._start_node(processes, number, workers)
 
@@ -55,38 +55,36 @@ class ElasWaveJob(LoggedJob):
 
         A rank's first commit in a new view counts as begun at its end, so that it can be the first step after a fault.
         """
-        self._spares += event["kind"] == Kind.SPARE and event["what"] == "ready"
+        self._num_ready_standbys += event["kind"] == Kind.SPARE and event["what"] == "ready"
         if event["kind"] == Kind.STEP_COMMITTED:
-            is_same = self._epochs.get(event["rank"]) == event["epoch"]
+            is_same_epoch = self._epochs.get(event["rank"]) == event["epoch"]
             self._epochs[event["rank"]] = event["epoch"]
             # what survivors had computed of the step that was hit is kept: it goes on with the new view
-            super()._observe(event if is_same else {**event, "step_s": 0.0})
+            super()._observe(event if is_same_epoch else {**event, "step_s": 0.0})
             has_checks = bool(event.get("rechecked")) or event["step"].bit_count() == 1  # steps 1, 2, 4, 8, ...
             self._commits[-1] = replace(self._commits[-1], has_checks=has_checks)
 
     def ready(self) -> bool:
-        return self._spares >= self._nodes * self._config.elasticity.spares
+        return self._num_ready_standbys >= self._nodes * self._config.elasticity.spares
 
-    def strike(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
+    def inject(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
         """Inject the fault, after writing it to the run's events, so that the run's report knows when it struck."""
         recorder = Recorder((JsonlSink(self.folder, node_id="bench"),))
         step = max(commit.step for commit in self.commits()) + 1
         for slot, pid in pids.items():
-            recorder.emit(FaultInjected, what=str(blow), target_rank=slot, target_pid=pid, step=step, phase=None)
+            recorder.emit(FaultInjected, what=str(fault_kind), target_rank=slot, target_pid=pid, step=step, phase=None)
         recorder.close()
-        return super().strike(processes, blow, pids)
+        return super().inject(processes, fault_kind, pids)
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+    def recovery_cost(self, processes: Processes, fault: InjectedFault) -> RecoveryCost | None:
         """Return the cost of the fault, with the recovery's phases from the run's report; None until it is over."""
-        outcome = super().outcome(processes, struck)
-        if outcome is None:
+        cost = super().recovery_cost(processes, fault)
+        if cost is None:
             return None
         reported = [
-            recovery for recovery in recoveries(read_history(self.folder)) if {*struck.pids} & {*recovery.lost_ranks}
+            recovery for recovery in recoveries(read_history(self.folder)) if {*fault.pids} & {*recovery.lost_ranks}
         ]
-        return replace(
-            outcome, phases_s={**reported[-1].phases_s, "redo": reported[-1].redo_s or 0.0} if reported else {}
-        )
+        return replace(cost, phases_s={**reported[-1].phases_s, "redo": reported[-1].redo_s or 0.0} if reported else {})
 
 
 # Plain torchrun: when a worker dies all are started again, and load the newest checkpoint. Also with DeepSpeed, FSDP2.
@@ -104,27 +102,27 @@ written it, so a kill in between leaves a torn one."""
 
 
 class RestartJob(LoggedJob):
-    """A job under plain torchrun, which restarts all workers after a failure. `word` names the program they run.
+    """A job under plain torchrun, which restarts all workers after a failure. `program` names the program they run.
 
     It has one torchrun, or two that meet at the store of the first.
     """
 
-    returns = (*jobs.RETURNS, FaultKind.HANG)
+    kinds_with_replacement = (*jobs.KINDS_WITH_REPLACEMENT, FaultKind.HANG)
 
-    def __init__(self, config: Config, workers: int, every_steps: int, word: str = "restart") -> None:
+    def __init__(self, config: Config, workers: int, every_steps: int, program: str = "restart") -> None:
         """Describe a job that saves every `every_steps` steps; DeepSpeed's interval is `SAVED_EVERY` times that."""
-        super().__init__(config, workers, word)
+        super().__init__(config, workers, program)
         self._rendezvous = list[str]()
-        self._worker_options["every_steps"] = SAVED_EVERY * every_steps if word == "deepspeed" else every_steps
+        self._worker_options["every_steps"] = SAVED_EVERY * every_steps if program == "deepspeed" else every_steps
 
-    def start(self, processes: Processes, blow: FaultKind) -> None:
-        """Start the job with the nodes, rendezvous and collective timeout that the coming fault `blow` calls for."""
-        self._follow(processes.folder)
-        self._worker_options["timeout_ms"] = 1000 * (HANG_S if blow is FaultKind.HANG else COLLECTIVE_S)
-        nodes = 2 if blow in jobs.OF_NODES else 1
-        if nodes > 1 or blow is FaultKind.JOIN:
+    def start(self, processes: Processes, fault_kind: FaultKind) -> None:
+        """Start the job with the nodes, rendezvous and collective timeout that the coming fault `fault_kind` calls for."""
+        self._read_events_from(processes.folder)
+        self._worker_options["timeout_ms"] = 1000 * (HANG_S if fault_kind is FaultKind.HANG else COLLECTIVE_S)
+        nodes = 2 if fault_kind in jobs.NODE_FAULTS else 1
+        if nodes > 1 or fault_kind is FaultKind.JOIN:
             self._rendezvous = [
-                f"--nnodes={nodes}:{nodes + 1}" if blow is FaultKind.JOIN else f"--nnodes=1:{nodes}",
+                f"--nnodes={nodes}:{nodes + 1}" if fault_kind is FaultKind.JOIN else f"--nnodes=1:{nodes}",
                 "--rdzv-backend=c10d",
                 f"--rdzv-endpoint=127.0.0.1:{free_port()}",
                 "--rdzv-id=restart",
@@ -140,30 +138,34 @@ class RestartJob(LoggedJob):
         variables = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         self._launch(processes, f"torchrun-{number}", workers, options, variables)
 
-    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+    def _end_nodes(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL the second torchrun for a node's failure, else the first; return the wall seconds just before.
 
         Ranks follow the order in which nodes arrived, so the slots in `pids` may be those of the other half.
         """
-        return processes.end(f"torchrun-{int(blow is FaultKind.NODE)}")
+        return processes.end(f"torchrun-{int(fault_kind is FaultKind.NODE)}")
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+    def recovery_cost(self, processes: Processes, fault: InjectedFault) -> RecoveryCost | None:
         """Return the fault's cost once every restarted worker has committed a step that is new; until then None.
 
         For a join, the cost is the longest pause that the new worker has caused.
         """
         commits = self.commits()
-        if struck.blow is FaultKind.JOIN:
-            return jobs.joined(commits, struck.t, self._workers)
-        back = struck.blow in self.returns
-        slots = list(range(self._workers if back else self._workers - len(struck.pids)))
-        new_commits = jobs.new_steps(commits, struck.t, slots)
+        if fault.blow is FaultKind.JOIN:
+            return jobs.join_cost(commits, fault.t, self._workers)
+        is_replaced = fault.blow in self.kinds_with_replacement
+        slots = list(range(self._workers if is_replaced else self._workers - len(fault.pids)))
+        new_commits = jobs.first_new_commits(commits, fault.t, slots)
         if new_commits is None:
             return None
-        back_t = max((commit.t for commit in new_commits if commit.slot in struck.pids), default=None) if back else None
-        survivors = self.survivors(struck) if back else slots
+        replaced_t = (
+            max((commit.t for commit in new_commits if commit.slot in fault.pids), default=None)
+            if is_replaced
+            else None
+        )
+        survivors = self.survivors(fault) if is_replaced else slots
         slowest = [commit for commit in new_commits if commit.slot in survivors][-1]
-        return jobs.outcome(commits, struck.t, survivors, slowest, back_t)
+        return jobs.recovery_cost(commits, fault.t, survivors, slowest, replaced_t)
 
 
 class UneditedJob(RestartJob):
@@ -186,32 +188,34 @@ class UniversalJob(RestartJob):
 
     def __init__(self, config: Config, workers: int, every_steps: int) -> None:
         super().__init__(config, workers, every_steps, "deepspeed")
-        self._stage = 0  # of the recovery: 0 not begun, 1 converting the checkpoint, 2 restarted
+        self._recovery_stage = 0  # of the recovery: 0 not begun, 1 converting the checkpoint, 2 restarted
 
-    def start(self, processes: Processes, blow: FaultKind) -> None:
+    def start(self, processes: Processes, fault_kind: FaultKind) -> None:
         super().start(processes, FaultKind.KILL)
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+    def recovery_cost(self, processes: Processes, fault: InjectedFault) -> RecoveryCost | None:
         """Advance the recovery (convert the checkpoint, restart on fewer workers); return its cost, or None so far."""
-        fewer = next(n for n in range(self._workers - len(struck.pids), 0, -1) if self._config.micro_batches % n == 0)
-        if self._stage == 0:
+        num_workers = next(
+            n for n in range(self._workers - len(fault.pids), 0, -1) if self._config.micro_batches % n == 0
+        )
+        if self._recovery_stage == 0:
             processes.end("torchrun-0")
             tag = newest_tag(processes.folder)
             arguments = [f"--input_folder={tag}", f"--output_folder={tag}-universal", "--inject_missing_state"]
             processes.start("convert", "deepspeed.checkpoint.ds_to_universal", arguments, train.FOR_DEEPSPEED)
-            self._stage = 1
-        elif self._stage == 1 and processes.ended("convert") is not None:
+            self._recovery_stage = 1
+        elif self._recovery_stage == 1 and processes.ended("convert") is not None:
             tag = newest_tag(processes.folder)
             (tag.parent / "latest_universal").write_text(f"{tag.name}-universal")
             self._worker_options["universal"] = True
-            self._start_node(processes, 1, fewer)
-            self._stage = 2
+            self._start_node(processes, 1, num_workers)
+            self._recovery_stage = 2
         commits = self.commits()
-        slots = list(range(fewer))
-        new_commits = jobs.new_steps(commits, struck.t, slots)
-        if self._stage < 2 or new_commits is None:
+        slots = list(range(num_workers))
+        new_commits = jobs.first_new_commits(commits, fault.t, slots)
+        if self._recovery_stage < 2 or new_commits is None:
             return None
-        return jobs.outcome(commits, struck.t, slots, new_commits[-1], None)
+        return jobs.recovery_cost(commits, fault.t, slots, new_commits[-1], None)
 
 
 def newest_tag(folder: Path) -> Path:
@@ -243,12 +247,12 @@ class TorchftJob(LoggedJob):
         self._lighthouse = {"quorum_tick_ms": tick_ms, "heartbeat_timeout_ms": timeout_ms}
         self._lighthouse["join_timeout_ms"] = self.JOIN_TIMEOUT_MS
 
-    def start(self, processes: Processes, blow: FaultKind) -> None:
+    def start(self, processes: Processes, fault_kind: FaultKind) -> None:
         """Start torchft's lighthouse, wait for its address, and start a replica group for each worker."""
-        self._follow(processes.folder)
+        self._read_events_from(processes.folder)
         address = processes.folder / "lighthouse"
-        words = ["lighthouse", str(address), json.dumps(self._lighthouse)]
-        processes.start("lighthouse.process", train.__name__, words, {})
+        args = ["lighthouse", str(address), json.dumps(self._lighthouse)]
+        processes.start("lighthouse.process", train.__name__, args, {})
         processes.wait(lambda: address if address.exists() else None, jobs.START_TIMEOUT_S, "torchft's lighthouse")
         for slot in range(self._workers):
             self._start_group(processes, slot)
@@ -260,32 +264,34 @@ class TorchftJob(LoggedJob):
         port = f"--master-port={free_port()}"  # of the store by which torchft's manager is found
         self._launch(processes, f"replica-{slot}", 1, ["--nnodes=1", port], variables)
 
-    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+    def _end_nodes(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL the torchruns of the slots in `pids`, and return the wall seconds just before.
 
         A fault of the coordinator kills the lighthouse, too.
         """
-        leaders = ["lighthouse.process"] if blow is FaultKind.COORDINATOR else []
+        leaders = ["lighthouse.process"] if fault_kind is FaultKind.COORDINATOR else []
         return processes.end(*leaders, *(f"replica-{slot}" for slot in pids))
 
     def _add_worker(self, processes: Processes) -> None:
         self._start_group(processes, self._groups)
         self._groups += 1
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+    def recovery_cost(self, processes: Processes, fault: InjectedFault) -> RecoveryCost | None:
         """Return the cost of the fault, or None until it is over.
 
         The batches of a failed replica aren't computed until it is back, so their time counts as lost, too.
         """
-        outcome = super().outcome(processes, struck)
-        if outcome is None or outcome.lost_s is None:
-            return outcome
-        missed = 0
-        for slot, pid in struck.pids.items():
-            of_slot = [commit for commit in self.commits() if commit.slot == slot]
-            last = max(commit.step for commit in of_slot if commit.pid == pid)
-            missed += min((commit.step for commit in of_slot if commit.pid != pid), default=last + 1) - last - 1
-        return replace(outcome, lost_s=outcome.lost_s + missed / self._workers * outcome.healthy_step_s)
+        cost = super().recovery_cost(processes, fault)
+        if cost is None or cost.lost_s is None:
+            return cost
+        missed_steps = 0
+        for slot, pid in fault.pids.items():
+            slot_commits = [commit for commit in self.commits() if commit.slot == slot]
+            last = max(commit.step for commit in slot_commits if commit.pid == pid)
+            missed_steps += (
+                min((commit.step for commit in slot_commits if commit.pid != pid), default=last + 1) - last - 1
+            )
+        return replace(cost, lost_s=cost.lost_s + missed_steps / self._workers * cost.healthy_step_s)
 
 
 ELASWAVE = "elaswave"
@@ -309,12 +315,12 @@ FIXED_SIZE = "its checkpoints are for as many workers as wrote them"
 class RecoveryContender:
     """One way to continue after a failure."""
 
-    does: str  # a sentence for the reader of the figures
+    description: str  # a sentence for the reader of the figures
     make: Callable[[Config, int, int], LoggedJob]  # from config, workers, and steps between checkpoints
     needs: str = ""
-    beside: str = ELASWAVE  # which of ours a rival is set beside
-    times: float = 0.0  # as long it should take at least
-    cannot: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
+    baseline: str = ELASWAVE  # which of ours a rival is set beside
+    min_slowdown: float = 0.0  # as long it should take at least
+    unsupported: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
     state_bytes: Callable[[int], float] = lambda workers: STATE_BYTES
     """Returns one worker's bytes of state per parameter, given the number of workers; without its snapshots of
     others."""
@@ -336,109 +342,109 @@ def _fine_tuning(model: str) -> dict[str, RecoveryContender]:
     """Return the two contenders that shard their model, ours and plain FSDP2, set to fine-tune a pretrained `model`."""
     return {
         f"{SHARDED}, {model}": RecoveryContender(
-            does=f"as {SHARDED}, on {fine_tuning.REPOSITORY}; frozen weights are read again from their file",
+            description=f"as {SHARDED}, on {fine_tuning.REPOSITORY}; frozen weights are read again from their file",
             make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded").fine_tuning(model),
             needs="peft",
         ),
         f"{FSDP}, {model}": RecoveryContender(
-            does=f"as {FSDP}, on {fine_tuning.REPOSITORY}; its checkpoints have only what is trained",
+            description=f"as {FSDP}, on {fine_tuning.REPOSITORY}; its checkpoints have only what is trained",
             make=lambda config, workers, every: RestartJob(config, workers, every, "fsdp").fine_tuning(model),
             needs="peft",
-            beside=f"{SHARDED}, {model}",
-            times=5,
+            baseline=f"{SHARDED}, {model}",
+            min_slowdown=5,
         ),
     }
 
 
 CONTENDERS: Mapping[str, RecoveryContender] = {
     ELASWAVE: RecoveryContender(
-        does="survivors keep their processes and finish the step that was hit; a standby takes over",
+        description="survivors keep their processes and finish the step that was hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "layers"),
         state_bytes=lambda workers: WEIGHT_BYTES + STATE_BYTES / workers,
     ),
     PIPELINE: RecoveryContender(
-        does=f"the same with {STAGES} pipeline stages",
+        description=f"the same with {STAGES} pipeline stages",
         make=_pipeline,
         state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
     LOOP: RecoveryContender(
-        does="a training loop of one's own under stock torchrun: survivors compute the rest of the step that was "
+        description="a training loop of one's own under stock torchrun: survivors compute the rest of the step that was "
         "hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "loop"),
     ),
     SHARDED: RecoveryContender(
-        does="a training loop of one's own whose model FSDP2 has sharded: survivors reshard its state and repeat the "
+        description="a training loop of one's own whose model FSDP2 has sharded: survivors reshard its state and repeat the "
         "step that was hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded"),
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     f"{SHARDED}, as on GPUs": RecoveryContender(
-        does=f"as {SHARDED}, without the paths that only CPUs take: the standby shards its model only when it has a "
+        description=f"as {SHARDED}, without the paths that only CPUs take: the standby shards its model only when it has a "
         "rank, survivors reshard twice, and all compute in the check of its first batch",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded-as-on-gpus"),
-        beside=SHARDED,
+        baseline=SHARDED,
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     TORCHFT: RecoveryContender(
-        does="the other replicas continue without the failed one, which torchrun starts again; default settings: a "
+        description="the other replicas continue without the failed one, which torchrun starts again; default settings: a "
         "replica counts as dead after 5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=5000, heartbeat_ms=100, tick_ms=100),
         needs="torchft",
-        times=20,
+        min_slowdown=20,
     ),
     TORCHFT_TUNED: RecoveryContender(
-        does="the same with about the shortest times that a busy machine bears: dead after 0.5 s",
+        description="the same with about the shortest times that a busy machine bears: dead after 0.5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=500, heartbeat_ms=50, tick_ms=10),
         needs="torchft",
-        times=2,
+        min_slowdown=2,
     ),
     RESTART: RecoveryContender(
-        does="torchrun ends all workers and starts them again; they load the newest checkpoint from disk, which is of "
+        description="torchrun ends all workers and starts them again; they load the newest checkpoint from disk, which is of "
         "the last step unless --checkpoint-steps says otherwise",
         make=RestartJob,
-        times=50,
+        min_slowdown=50,
     ),
     UNEDITED: RecoveryContender(
-        does="the same script under ElasWave's agent, as it is: all workers are forked again, and load the same "
+        description="the same script under ElasWave's agent, as it is: all workers are forked again, and load the same "
         "checkpoint",
         make=UneditedJob,
-        cannot=dict.fromkeys(
+        unsupported=dict.fromkeys(
             (FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), "it keeps its processes, on one machine"
         ),
     ),
     FSDP: RecoveryContender(
-        does="torchrun ends all workers of plain FSDP2 and starts them again; they load torch's newest distributed "
+        description="torchrun ends all workers of plain FSDP2 and starts them again; they load torch's newest distributed "
         "checkpoint, which is as old as that of torchrun restart",
-        make=partial(RestartJob, word="fsdp"),
-        beside=SHARDED,
+        make=partial(RestartJob, program="fsdp"),
+        baseline=SHARDED,
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     DEEPSPEED: RecoveryContender(
-        does="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint from "
+        description="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint from "
         f"disk, which is at most {SAVED_EVERY} times --checkpoint-steps old",
-        make=partial(RestartJob, word="deepspeed"),
+        make=partial(RestartJob, program="deepspeed"),
         needs="deepspeed",
-        beside=KEPT,
-        times=5,
-        cannot=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
+        baseline=KEPT,
+        min_slowdown=5,
+        unsupported=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
     ),
     UNIVERSAL: RecoveryContender(
-        does="fewer workers continue: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
+        description="fewer workers continue: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
         "one, and torchrun starts stock engines that load it",
         make=UniversalJob,
         needs="deepspeed",
-        beside=KEPT,
-        times=5,
-        cannot={FaultKind.JOIN: "a job that is under way does not take anybody in"},
+        baseline=KEPT,
+        min_slowdown=5,
+        unsupported={FaultKind.JOIN: "a job that is under way does not take anybody in"},
     ),
     KEPT: RecoveryContender(
-        does="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes and "
+        description="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes and "
         "build the engine anew in them, with the state of the last step from memory; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "engine"),
         needs="deepspeed",
     ),
     TRAINER: RecoveryContender(
-        does=f"as {LOOP}, under the Trainer of transformers, with 82 million pretrained parameters",
+        description=f"as {LOOP}, under the Trainer of transformers, with 82 million pretrained parameters",
         make=_trainer,
         needs="transformers",
     ),

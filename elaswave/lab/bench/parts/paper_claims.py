@@ -34,7 +34,7 @@ RECOVERIES = {
 
 
 @dataclass(slots=True, kw_only=True)
-class Stored(Result):
+class StoredResult(Result):
     machine: Mapping[str, Any]
 
 
@@ -62,13 +62,13 @@ def _time_lost(result: Result) -> str:
     """Return the table's text for the time that a kill costs each contender, at the largest measured model."""
     measured: dict[float, list[str]] = {}
     for millions, case in kills_by_size(result):
-        for name, word in RECOVERIES.items():
+        for name, label in RECOVERIES.items():
             if lost := result.contenders.get(f"{name}, {case}", {}).get("lost_s"):
-                measured.setdefault(millions, []).append(f"{word} {duration(lost.median)}")
+                measured.setdefault(millions, []).append(f"{label} {duration(lost.median)}")
     return f"{sizes.label(max(measured))} parameters: {', '.join(measured[max(measured)])}"
 
 
-def _over(rival: str, result: Result) -> str:
+def _throughput_over(rival: str, result: Result) -> str:
     """Return the table's text for our throughput in a real job after a failure, as a multiple of a rival's."""
     return f"{result.ratios[f'{OURS} / {rival}, {FAILED}'].median:.2f}x in the best of these cases, 2x6"
 
@@ -117,9 +117,9 @@ def _snapshots(result: Result) -> str:
 
 CLAIMS = (
     ("throughput over ReCycle", "1.35x", "throughput", partial(lead_over, rival="recycle"), POLICY_SIMULATED),
-    ("throughput over ReCycle", "1.35x", "throughput", partial(_over, jobs.RECYCLE_POLICY), POLICY_PACED),
+    ("throughput over ReCycle", "1.35x", "throughput", partial(_throughput_over, jobs.RECYCLE_POLICY), POLICY_PACED),
     ("throughput over TorchFT", "1.60x", "throughput", partial(lead_over, rival="torchft"), POLICY_SIMULATED),
-    ("throughput over TorchFT", "1.60x", "throughput", partial(_over, jobs.TORCHFT_POLICY), POLICY_PACED),
+    ("throughput over TorchFT", "1.60x", "throughput", partial(_throughput_over, jobs.TORCHFT_POLICY), POLICY_PACED),
     ("communicator recovery; over full, partial rebuild", "1 s; 82x, 3.6x", "communicator", _communicator, "measured"),
     ("migration MTTR", "51 % less", "migration", _migration, PACED),
     ("convergence deviation", "78 % less", "consistency", _deviation, "measured"),
@@ -135,14 +135,14 @@ def claims(results: Sequence[Result]) -> list[Claim]:
     If several results have a claim's figures, that of the largest model counts; among those, the last one.
     """
     ordered = sorted(results, key=lambda result: max(result.config.get("sizes") or [0]))
-    lines = []
-    for what, paper, bench, text_of, how in CLAIMS:
-        line = Claim(what, paper, NOT_MEASURED, how, "")
+    rows = []
+    for what, paper, bench, format_figure, how in CLAIMS:
+        row = Claim(what, paper, NOT_MEASURED, how, "")
         for result in (result for result in ordered if result.bench == bench):
             with suppress(LookupError, ValueError):
-                line = Claim(what, paper, text_of(result), how, result.command)
-        lines.append(line)
-    return lines
+                row = Claim(what, paper, format_figure(result), how, result.command)
+        rows.append(row)
+    return rows
 
 
 def as_markdown(lines: Sequence[Claim]) -> str:

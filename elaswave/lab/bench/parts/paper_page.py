@@ -6,7 +6,7 @@ from elaswave.base.formatting import duration, percent
 from elaswave.lab.bench import snapshot
 from elaswave.lab.bench.harness.result import TARGETS_HEADER, Metrics, machine_text, target_rows
 from elaswave.lab.bench.parts import throughput_jobs as jobs
-from elaswave.lab.bench.parts.paper_claims import HEADER, Claim, Stored, kills_by_size
+from elaswave.lab.bench.parts.paper_claims import HEADER, Claim, StoredResult, kills_by_size
 from elaswave.lab.bench.throughput import OURS
 from elaswave.lab.bench.workloads import sizes
 from elaswave.reports.charts import LEGEND, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
@@ -21,21 +21,21 @@ LEAD = (
 NAMES_WIDTH = 230.0
 
 
-def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
+def page(claims: Sequence[Claim], results: Sequence[StoredResult]) -> str:
     """Return the HTML page with the table of claims, charts of the results, and each result's method and targets."""
 
-    def charts(bench: str, draw: Callable[[Stored], Iterator[Markup]]) -> list[Markup]:
+    def charts(bench: str, draw: Callable[[StoredResult], Iterator[Markup]]) -> list[Markup]:
         ordered = sorted(results, key=lambda result: result.config.get("sizes", []))
         drawn = [part for result in ordered if result.bench == bench for part in draw(result)]
         return drawn or [empty("not measured")]
 
-    rows = [[claim.what, claim.paper, _ours(claim)] for claim in claims]
-    lost = (
+    rows = [[claim.what, claim.paper, _our_figure_cell(claim)] for claim in claims]
+    lost_caption = (
         "Beyond healthy steps, until the replacement has taken part in a step; lower is better. These times use "
         "shortcuts that only CPUs have. The limit is the time to copy the failed worker's state once over loopback."
     )
-    phases = "From the kill to the survivors' next step; lower is better."
-    share = (
+    phases_caption = "From the kill to the survivors' next step; lower is better."
+    throughput_caption = (
         "As a share of what the workers could do, going by our healthy job without DVFS; higher is better. Real jobs, "
         "whose layers sleep for their modelled time. With DVFS, or with fewer workers on the same cores, it may exceed "
         "100 %."
@@ -44,25 +44,25 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
         "main",
         el("header", el("h1", TITLE), el("p", LEAD, class_="lead")),
         section("Claims", "", table(HEADER[:3], rows, left=range(3))),
-        section("Time lost by a kill", lost, *charts("mttr", _time_lost)),
-        section("Recovery by phase", phases, LEGEND, *charts("mttr", _phases)),
-        section("Throughput", share, *charts("throughput", _throughput)),
+        section("Time lost by a kill", lost_caption, *charts("mttr", _time_lost)),
+        section("Recovery by phase", phases_caption, LEGEND, *charts("mttr", _phases)),
+        section("Throughput", throughput_caption, *charts("throughput", _throughput)),
         section("Snapshots", "The time that they add to a step. Lower is better.", *charts("snapshot", _snapshots)),
         section("Method and targets", "", *map(_details, results)),
     )
     return document(TITLE, main)
 
 
-def _ours(claim: Claim) -> Markup:
+def _our_figure_cell(claim: Claim) -> Markup:
     """Render our figure, its method and its command in one cell, as only the table's last column wraps."""
     method = [f" ({claim.how})", el("div", el("code", claim.command))] if claim.command else []
     return el("div", el("strong", claim.ours), *method)
 
 
-def _of_case(result: Stored, case: str) -> dict[str, Metrics]:
+def _of_case(result: StoredResult, case: str) -> dict[str, Metrics]:
     """Return the metrics of the contenders whose names end with `case`, by their names without that ending."""
     ending = f", {case}"
-    return {name.removesuffix(ending): of for name, of in result.contenders.items() if name.endswith(ending)}
+    return {name.removesuffix(ending): metrics for name, metrics in result.contenders.items() if name.endswith(ending)}
 
 
 def _bar(name: str, value: float, note: str, *, is_ours: bool) -> Bar:
@@ -70,11 +70,11 @@ def _bar(name: str, value: float, note: str, *, is_ours: bool) -> Bar:
     return Bar(name, [Box(0.0, max(0.0, value), "t-forward" if is_ours else "t-shared", note, inset=6)], note)
 
 
-def _titled(title: str, bars: Sequence[Bar], label: Callable[[float], str]) -> list[Markup]:
+def _titled_chart(title: str, bars: Sequence[Bar], label: Callable[[float], str]) -> list[Markup]:
     return [el("h3", title), bar_chart(bars, label, NAMES_WIDTH)] if bars else []
 
 
-def _time_lost(result: Stored) -> Iterator[Markup]:
+def _time_lost(result: StoredResult) -> Iterator[Markup]:
     """Yield a bar chart for each model size, of the time that a kill costs each contender."""
     for _, case in kills_by_size(result):
         bars = []
@@ -82,20 +82,20 @@ def _time_lost(result: Stored) -> Iterator[Markup]:
             if lost := metrics.get("lost_s"):
                 named = f"{name} (limit {duration(metrics['limit_s'].median)})"
                 bars.append(_bar(named, lost.median, duration(lost.median), is_ours=name.startswith(OURS)))
-        yield from _titled(case, bars, time_label)
+        yield from _titled_chart(case, bars, time_label)
 
 
-def _phases(result: Stored) -> Iterator[Markup]:
+def _phases(result: StoredResult) -> Iterator[Markup]:
     """Yield a bar chart for each model size, of each contender's recovery split into its phases."""
     for _, case in kills_by_size(result):
         bars = []
         for name, metrics in _of_case(result, case).items():
             if phases_s := {phase: metrics[f"{phase}_s"].median for phase in SEGMENTS if f"{phase}_s" in metrics}:
                 bars.append(Bar(name, phase_boxes(phases_s), duration(sum(phases_s.values()))))
-        yield from _titled(case, bars, time_label)
+        yield from _titled_chart(case, bars, time_label)
 
 
-def _throughput(result: Stored) -> Iterator[Markup]:
+def _throughput(result: StoredResult) -> Iterator[Markup]:
     """Yield a bar chart for each grid and event, of each contender's throughput as a share of the best possible."""
     for grid in result.config.get("grids", ()):
         for case in (f"{grid}, {phase}" for phase in (jobs.FAILURE, jobs.SCALE_OUT, jobs.STRAGGLER)):
@@ -104,20 +104,20 @@ def _throughput(result: Stored) -> Iterator[Markup]:
                 _bar(result.title(name), share, percent(share), is_ours=name.startswith(OURS))
                 for name, share in shares.items()
             ]
-            yield from _titled(result.title(case), bars, percent)
+            yield from _titled_chart(result.title(case), bars, percent)
 
 
-def _snapshots(result: Stored) -> Iterator[Markup]:
+def _snapshots(result: StoredResult) -> Iterator[Markup]:
     """Yield a bar chart of the time that snapshots add to a step, by model size."""
     bars = []
     for label in map(sizes.label, result.config.get("sizes", ())):
         if metrics := _of_case(result, label).get(snapshot.DEFAULT):
             added_s = metrics["added_step_ms"].median / 1e3
             bars.append(_bar(f"{label} parameters", added_s, duration(added_s), is_ours=True))
-    yield from _titled(f"{result.config['workers']} workers, two snapshots of each shard", bars, time_label)
+    yield from _titled_chart(f"{result.config['workers']} workers, two snapshots of each shard", bars, time_label)
 
 
-def _details(result: Stored) -> Markup:
+def _details(result: StoredResult) -> Markup:
     """Render a result's machine, notes and targets as a collapsible section under its command."""
     notes = el("ul", *(el("li", note) for note in (machine_text(result.machine), *map(result.title, result.notes))))
     return collapsible(result.command, notes, table(TARGETS_HEADER, target_rows(result), [0]) if result.targets else "")

@@ -9,7 +9,7 @@ from typing import Any
 from elaswave.base.host_memory import numbers_in
 
 EDGE_SHARE = 0.2  # part of a process's life, at its beginning and at its end, that are compared
-OFTEN = 0.9
+QUANTILE = 0.9
 """The quantile of the samples at which files and threads are counted: there are fewer for a moment whenever a worker
 fails."""
 
@@ -35,22 +35,26 @@ def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | N
     return {**identity, **memory, **counts}
 
 
-def growth(samples: Sequence[Sample], settled: int = 0) -> dict[str, float] | None:
+def resource_growth(samples: Sequence[Sample], warm_up_recoveries: int = 0) -> dict[str, float] | None:
     """Compare a process's memory, files and threads early and late in its life; None if there are too few samples.
 
-    The first `settled` recoveries are left out: buffers are made when they are needed for the first time.
+    The first `warm_up_recoveries` recoveries are left out: buffers are made when they are needed for the first time.
     """
-    counted = [sample for sample in samples if sample["recoveries"] >= samples[0]["recoveries"] + settled]
-    edge = int(len(counted) * EDGE_SHARE)
-    if not edge:
+    counted = [sample for sample in samples if sample["recoveries"] >= samples[0]["recoveries"] + warm_up_recoveries]
+    window = int(len(counted) * EDGE_SHARE)
+    if not window:
         return None
     figures: dict[str, float] = {}
-    for end, part in (("first", counted[:edge]), ("last", counted[-edge:])):
+    for end, part in (("first", counted[:window]), ("last", counted[-window:])):
         values = {name: sorted(sample[name] for sample in part) for name in part[0] if name != "role"}
         figures[f"memory_{end}_mib"] = median(values["memory_bytes"]) / 2**20
         figures[f"shared_memory_{end}_mib"] = median(values["shared_bytes"]) / 2**20
-        figures |= {f"{name}_{end}": values[name][int(OFTEN * edge)] for name in ("files", "threads")}
+        figures |= {f"{name}_{end}": values[name][int(QUANTILE * window)] for name in ("files", "threads")}
         figures[end] = median(values["recoveries"])
-    lived = round(figures.pop("last") - figures.pop("first"))
+    num_recoveries = round(figures.pop("last") - figures.pop("first"))
     grown_kib = 2**10 * (figures["memory_last_mib"] - figures["memory_first_mib"])
-    return {"recoveries_lived_through": lived, **figures, "memory_per_recovery_kib": grown_kib / max(1, lived)}
+    return {
+        "recoveries_lived_through": num_recoveries,
+        **figures,
+        "memory_per_recovery_kib": grown_kib / max(1, num_recoveries),
+    }

@@ -25,7 +25,7 @@ from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.planner.scheduler import POLICIES, Policy
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.harness.forked import Rank, run_ranks
+from elaswave.lab.bench.harness.forked import ForkedRank, run_ranks
 from elaswave.lab.bench.parts.communicator_rebuild import world
 from elaswave.lab.bench.workloads.fixed_time_layers import Blocks, Vectors
 from elaswave.lab.simulator.pipeline import Grid, Overheads, step_time
@@ -87,17 +87,17 @@ def emulate(
         with suppress(ConfigError):
             jobs[name] = policy, config, policy.make_plan(config, None, grid.view(lost, epoch=2), profile)
 
-    def body(me: Rank) -> dict[str, Any]:
+    def run_rank(process: ForkedRank) -> dict[str, Any]:
         torch.set_num_threads(1)
-        mesh = world(me, Transport.SHM)
+        mesh = world(process, Transport.SHM)
         group = mesh.group("world")
-        tried = {name: _tries(me, group, grid, profile, machine, job, unit_s) for name, job in jobs.items()}
-        me.meet()  # others may still read from this one
+        results = {name: _run_plan(process, group, grid, profile, machine, job, unit_s) for name, job in jobs.items()}
+        process.barrier()  # others may still read from this one
         mesh.close()
-        return tried
+        return results
 
     survivors = max((len(plan.worker_ids) for _, _, plan in jobs.values()), default=0)
-    ranks = run_ranks(survivors, body, TIMEOUT_S)
+    ranks = run_ranks(survivors, run_rank, TIMEOUT_S)
     by_policy = {}
     for name, (policy, config, plan) in jobs.items():
         losses = {number: loss for rank in ranks for number, loss in rank[name]["losses"].items()}
@@ -114,40 +114,40 @@ def _stage(grid: Grid, config: Config) -> Stage:
     return build_stage(config, Blocks(grid.layers, WIDTH, 0.0), Vectors(SEQUENCE, WIDTH))
 
 
-def _tries(
-    me: Rank, real: Group, grid: Grid, profile: Profile, machine: Overheads, job: Job, unit_s: float
+def _run_plan(
+    process: ForkedRank, real_group: Group, grid: Grid, profile: Profile, machine: Overheads, job: Job, unit_s: float
 ) -> dict[str, Any]:
     """Run a plan's steps on this member, and return its losses and the timing of each try.
 
     A try has the time of a step of all members, and this member's overshoot: the time that its operations took,
     divided by their modelled time. On a wall clock (`unit_s` above 0), a try with too much overshoot is repeated.
-    `real` is the group that carries the messages.
+    `real_group` is the group that carries the messages.
     """
     policy, config, plan = job
     stage = _stage(grid, config)
-    own_buckets = [bucket for bucket in plan.buckets if me.rank in bucket.members]
-    stage.hold(plan.layers[me.rank], [bucket.units for bucket in own_buckets], 0)
+    own_buckets = [bucket for bucket in plan.buckets if process.rank in bucket.members]
+    stage.hold(plan.layers[process.rank], [bucket.units for bucket in own_buckets], 0)
     for unit in stage.weights.buckets.units:
         stage.weights.put(unit, stage.layers.initial_values(unit), 0)
     stage.bind()
-    operations = operations_of(plan, plan.tasks, me.rank, config.parallelism, profile.costs)
-    sharers = {other for bucket in own_buckets for other in bucket.members}
+    operations = operations_of(plan, plan.tasks, process.rank, config.parallelism, profile.costs)
+    gradient_peers = {other for bucket in own_buckets for other in bucket.members}
     losses: dict[int, float] = {}
     tries: list[tuple[float, float]] = []
     for pace_s in (0.0, *[unit_s] * TRIES) if unit_s else (0.0,):  # an unpaced first pass opens the connections
-        group = TimedGroup(real, operations, machine.message, profile.costs, pace_s, me.meet())
+        group = TimedGroup(real_group, operations, machine.message, profile.costs, pace_s, process.barrier())
         ends = list[float]()
         for step in range(1, (REPEATS if policy.staggered else 1) + 1):
             if ends:
-                group.until(group.gather(ends[-1], sharers, me.rank) + machine.update)
+                group.advance_to(group.all_reduce_max(ends[-1], gradient_peers, process.rank) + machine.update)
             Executor(stage, group, step, group.span, lambda: None).run(operations)  # type: ignore[arg-type]
             losses = losses or dict(stage.gradients.losses)
             ends.append(group.clock())
-        last = [0.0, *(max(row) + machine.update for row in zip(*me.exchange(ends), strict=True))]
-        overshoot = group.taken / group.planned if group.planned else 1.0
+        step_ends = [0.0, *(max(row) + machine.update for row in zip(*process.all_gather(ends), strict=True))]
+        overshoot = group.actual / group.planned if group.planned else 1.0
         if pace_s == unit_s:
-            tries.append((last[-1] - last[-2], overshoot))
-            if max(me.exchange(overshoot)) <= OVERSHOOT_GOOD:
+            tries.append((step_ends[-1] - step_ends[-2], overshoot))
+            if max(process.all_gather(overshoot)) <= OVERSHOOT_GOOD:
                 break
     return {"tries": tries, "losses": losses}
 
@@ -168,29 +168,29 @@ class TimedGroup:
         zero_s: float,
     ) -> None:
         """Wrap a real group for this member's `operations`. `message` is a message's delay, in units of `costs`."""
-        self.planned = self.taken = self._now = 0.0
+        self.planned = self.actual = self._now = 0.0
         self._group = group
         self._message = message
         self._unit_s = unit_s
         self._zero_s = zero_s
-        self._total = list(accumulate(costs, initial=0.0))  # the cumulative cost up to each layer
+        self._cumulative_costs = list(accumulate(costs, initial=0.0))  # the cumulative cost up to each layer
         self._stops = {(op.micro_batch, op.start): op.stop for op in operations}  # the end layer of each
 
     @contextmanager
     def span(self, part: StepPart, *, micro_batch: int, layer: int, **rest: int) -> Iterator[None]:
         """Make the operation in this context last as long as its layers cost, and count its planned and real time."""
         begin = self.clock()
-        amount = self._total[self._stops[micro_batch, layer]] - self._total[layer]
+        cost = self._cumulative_costs[self._stops[micro_batch, layer]] - self._cumulative_costs[layer]
         yield
-        self.until(begin + amount)
-        self.planned += amount
-        self.taken += self.clock() - begin
+        self.advance_to(begin + cost)
+        self.planned += cost
+        self.actual += self.clock() - begin
 
     def clock(self) -> float:
         """Return this member's time in units of the costs: by the wall clock, or virtual if `unit_s` is 0."""
         return (time.monotonic() - self._zero_s) / self._unit_s if self._unit_s else self._now
 
-    def until(self, instant: float) -> None:
+    def advance_to(self, instant: float) -> None:
         """Advance the clock to `instant`, unless it is later already.
 
         At real pace, sleep until shortly before that instant, and busy-wait for the rest.
@@ -201,15 +201,15 @@ class TimedGroup:
         while self.clock() < instant:
             continue
 
-    def gather(self, value: float, members: Iterable[int], me: int) -> float:
+    def all_reduce_max(self, value: float, members: Iterable[int], own_rank: int) -> float:
         """Return the largest `value` among these members, who must all call this with each other."""
-        others = sorted(set(members) - {me})
+        others = sorted(set(members) - {own_rank})
         sent = torch.tensor([value], dtype=torch.float64)
-        room = torch.empty(len(others), 1, dtype=torch.float64)
-        handles = [self._group.irecv(row, other, SHARE_TAG) for row, other in zip(room, others, strict=True)]
+        buffer = torch.empty(len(others), 1, dtype=torch.float64)
+        handles = [self._group.irecv(row, other, SHARE_TAG) for row, other in zip(buffer, others, strict=True)]
         handles += [self._group.isend(sent, other, SHARE_TAG) for other in others]
         self._group.wait(handles)
-        return max([value, *room.flatten().tolist()])
+        return max([value, *buffer.flatten().tolist()])
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> PendingMessage:
         """Begin to send a tensor, with this member's time appended for the receiver's clock."""
@@ -218,32 +218,32 @@ class TimedGroup:
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         """Begin to receive a tensor and its sender's time. The tensor is filled only in `wait`."""
-        room = torch.empty(tensor.nbytes + STAMP_BYTES, dtype=torch.uint8)
-        return _Stamped(tensor, room, self._group.irecv(room, src, tag))
+        buffer = torch.empty(tensor.nbytes + STAMP_BYTES, dtype=torch.uint8)
+        return _TimestampedReceive(tensor, buffer, self._group.irecv(buffer, src, tag))
 
     def wait(self, handles: PendingMessage | Sequence[PendingMessage]) -> None:
         """Wait for messages as `Group.wait` does, and advance the clock to each received message's arrival."""
         for handle in [handles] if isinstance(handles, PendingMessage) else handles:
-            if isinstance(handle, _Stamped):
+            if isinstance(handle, _TimestampedReceive):
                 self._group.wait(handle.inner)
-                sent = handle.room[-STAMP_BYTES:].clone().view(torch.float64).item()
-                handle.tensor.reshape(-1).view(torch.uint8).copy_(handle.room[:-STAMP_BYTES])
-                self.until(sent + self._message)
+                sent = handle.buffer[-STAMP_BYTES:].clone().view(torch.float64).item()
+                handle.tensor.reshape(-1).view(torch.uint8).copy_(handle.buffer[:-STAMP_BYTES])
+                self.advance_to(sent + self._message)
             else:
                 self._group.wait(handle)
 
 
-class _Stamped(PendingMessage):
+class _TimestampedReceive(PendingMessage):
     """A pending receive of a message that carries its sender's time.
 
     It counts as done, so that no work is moved into the time of waiting for it.
     """
 
-    __slots__ = ("inner", "room", "tensor")
+    __slots__ = ("buffer", "inner", "tensor")
 
-    def __init__(self, tensor: torch.Tensor, room: torch.Tensor, inner: PendingMessage) -> None:
+    def __init__(self, tensor: torch.Tensor, buffer: torch.Tensor, inner: PendingMessage) -> None:
         super().__init__(inner.peer)
         self.tensor = tensor
-        self.room = room
+        self.buffer = buffer
         self.inner = inner
         self.done = True  # so that the pipeline moves no other work into the wait for this message

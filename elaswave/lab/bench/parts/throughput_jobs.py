@@ -23,13 +23,13 @@ from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench.harness.jobs import FaultKind, LoggedCommit, LoggedJob, Processes
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import PROGRESS
 from elaswave.lab.bench.parts.mttr_contenders import CONTENDERS
 from elaswave.lab.bench.parts.mttr_contenders import TORCHFT as TORCHFT_DEFAULT
 from elaswave.lab.bench.throughput import OURS, WITH_DVFS
 from elaswave.lab.bench.workloads import fixed_time_layers
-from elaswave.lab.bench.workloads.pipeline_loop import attempts_made
+from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.reports.history import config_toml
 from elaswave.run.event_reading import RawEvent
@@ -85,17 +85,17 @@ def config_of(grid: Grid, schedule: Schedule, contender: PacedContender) -> Conf
     return from_mapping(values)
 
 
-class MiniatureJob(LoggedJob):
+class ForkedJob(LoggedJob):
     """Workers of ElasWave that are forked from a warm process; none is replaced."""
 
     def __init__(self, config: Config, workers: int, starter: Starter) -> None:
         super().__init__(config, workers, "")
         self._starter = starter
 
-    def start(self, processes: Processes, blow: FaultKind) -> None:
-        self._follow(processes.folder / "job")
+    def start(self, processes: Processes, fault_kind: FaultKind) -> None:
+        self._read_events_from(processes.folder / "job")
         config = config_toml(self._config.model_dump(mode="json"))
-        job = MiniJob(self._starter, self.folder, config=config, workers=self._workers, module=__name__)
+        job = LocalJob(self._starter, self.folder, config=config, workers=self._workers, module=__name__)
         self._job = processes.enter_context(job)
 
     def commits(self) -> list[LoggedCommit]:
@@ -109,7 +109,7 @@ class MiniatureJob(LoggedJob):
         if event["kind"] == Kind.STEP_COMMITTED:
             super()._observe(event)
 
-    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+    def _end_nodes(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL only these workers, as their node is a thread of this process; return the first kill's wall time."""
         return min(processes.send(pid, signal.SIGKILL) for pid in pids.values())
 
@@ -127,11 +127,11 @@ def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iter
     if contender.is_torchft:
         job = CONTENDERS[TORCHFT_DEFAULT].make(config, grid.ranks, 1)  # tuned, it times out on the straggler
     else:
-        job = MiniatureJob(config, grid.ranks, starter)
+        job = ForkedJob(config, grid.ranks, starter)
     with Processes() as processes:
 
         def time_phase(phase: str, workers: int) -> tuple[str, float]:
-            PROGRESS.tell(f"{grid.replicas}x{grid.stages}, {name}: {phase}")
+            PROGRESS.report(f"{grid.replicas}x{grid.stages}, {name}: {phase}")
             since = time.time()
             step_s = processes.wait(lambda: settled_step_s(job.commits(), since, workers, phase), TIMEOUT_S, phase)
             # each replica of torchft keeps its batch, so the global batch follows their number
@@ -145,11 +145,11 @@ def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iter
         if not contender.meets_failure_only:
             processes.send(pids[VICTIM], fixed_time_layers.HALF_SPEED)
             yield time_phase(STRAGGLER, grid.ranks)
-        job.strike(processes, FaultKind.NODE, {VICTIM: pids[VICTIM]})
+        job.inject(processes, FaultKind.NODE, {VICTIM: pids[VICTIM]})
         yield time_phase(FAILURE, grid.ranks - 1)
         if not contender.meets_failure_only:
             for _ in range(JOINERS):
-                job.strike(processes, FaultKind.JOIN, {})
+                job.inject(processes, FaultKind.JOIN, {})
             yield time_phase(SCALE_OUT, grid.ranks - 1 + JOINERS)
 
 
@@ -170,9 +170,9 @@ def _train(config: Config) -> None:
     with join(config) as job:
         model = job.pipeline(fixed_time_layers.OnDevice(config.model, backward=1), fixed_time_layers.Numbers(config))
         _follow_clock(layers_of(job).governor)
-        model.stage.backward_weight = _at_pace(model.stage.backward_weight)
+        model.stage.backward_weight = _with_fixed_time(model.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
-        for _ in attempts_made(job, model, optimizer):
+        for _ in pipeline_steps(job, model, optimizer):
             continue
 
 
@@ -185,18 +185,18 @@ def _follow_clock(governor: Governor) -> None:
     fixed_time_layers.DEVICE.clock_slowdown = lambda: governor.slowdown
 
 
-def _at_pace(backward_weight: Callable[[int, int, int], None]) -> Any:
+def _with_fixed_time(backward_weight: Callable[[int, int, int], None]) -> Any:
     """Wrap the weight-gradient half of a backward pass, so that it takes its time on the simulated device.
 
     The pipeline may postpone that half, which doesn't run through the model's code.
     """
 
-    def paced_half(micro_batch: int, start: int, stop: int) -> None:
+    def timed_backward_weight(micro_batch: int, start: int, stop: int) -> None:
         began_s = time.monotonic()
         backward_weight(micro_batch, start, stop)
         fixed_time_layers.DEVICE.sleep_until_done(began_s, (stop - start) * fixed_time_layers.DEVICE_LAYER_S)
 
-    return paced_half
+    return timed_backward_weight
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.lab.bench.harness.jobs import run_python
 from elaswave.lab.bench.harness.result import Measured, Target, at_most, holds, spread
 from elaswave.lab.bench.scaling import simulated_workers
-from elaswave.lab.bench.scaling.simulated_workers import CALM_S, CROWDED_NODES, Case
+from elaswave.lab.bench.scaling.simulated_workers import CROWDED_NODES, SETTLE_S, Case
 
 PER_NODE = 8
 RANKS = (64, 256, 1024)
@@ -22,7 +22,7 @@ RANKS_MIN = 5 * PER_NODE
 CROWDED_LEASE_S = 20.0
 NOTE = (
     f"control: real node services, {PER_NODE} light workers each. Processor time and messages besides heartbeats are "
-    f"the coordinator's, until {CALM_S:g} s after all nodes have the view. Timeouts are the defaults; more than "
+    f"the coordinator's, until {SETTLE_S:g} s after all nodes have the view. Timeouts are the defaults; more than "
     f"{CROWDED_NODES} nodes on one machine get a lease of {CROWDED_LEASE_S:g} s"
 )
 
@@ -42,8 +42,8 @@ def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[s
     The job is one of `light_nodes`, and the cases follow one another in it.
     """
     lease_s = CROWDED_LEASE_S if ranks // PER_NODE > CROWDED_NODES else Timeouts().suspicion_s
-    words = ["-m", simulated_workers.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
-    output = run_python(f"the job of {ranks} light workers", words, 2 * simulated_workers.TIMEOUT_S * len(cases))
+    args = ["-m", simulated_workers.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
+    output = run_python(f"the job of {ranks} light workers", args, 2 * simulated_workers.TIMEOUT_S * len(cases))
     lines = zip(cases, output.splitlines(), strict=True)
     return {contender_name(case, ranks): json.loads(line)[case] for case, line in lines}
 
@@ -55,10 +55,10 @@ def targets(measured: Measured, sizes: Sequence[int]) -> Iterator[Target]:
             continue
         by_case = {case: measured[contender_name(case, ranks)] for case in Case}
         # Exactly one coordinator is elected at the start and after the coordinator's death, and none otherwise.
-        is_unharmed = all(
+        has_no_false_alarm = all(
             not any(figures["expelled"]) and set(figures["elected"]) == {case in (Case.START, Case.COORDINATOR)}
             for case, figures in by_case.items()
         )
-        yield holds(f"{ranks} ranks: nobody healthy is expelled, no needless failover", is_unharmed)
+        yield holds(f"{ranks} ranks: nobody healthy is expelled, no needless failover", has_no_false_alarm)
         goal_s = 1.0 if ranks <= 1024 else 5.0
         yield at_most(f"{ranks} ranks: processor time for a dead node, s", spread(by_case[Case.NODE]["cpu_s"]), goal_s)

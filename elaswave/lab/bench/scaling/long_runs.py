@@ -27,7 +27,7 @@ LIBRARY = "the library's resume_s"
 METRICS = ("resume_s", "replacement_s")
 
 
-class Stamp(NamedTuple):
+class StepRecord(NamedTuple):
     """The record that a worker has ended a step."""
 
     pid: int
@@ -53,29 +53,29 @@ def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
     saving = [f"--checkpoint.every_steps={math.gcd(*steps)}", "--checkpoint.keep=1000000"]
     runs = (
         (_elaswave_command(folder, *saving, f"--checkpoint.folder={folder / 'checkpoints'}"), {}),
-        (_plain(folder), {"SAVE_AT": " ".join(map(str, steps))}),
+        (_torchrun_command(folder), {"SAVE_AT": " ".join(map(str, steps))}),
     )
     for command, variables in runs:
-        PROGRESS.tell(f"{front_end}: {last:,} steps with {command[0]}")
-        with _started(command, variables) as (processes, stamps):
-            is_through = _has_reached(stamps, last + SETTLE_STEPS)
-            processes.wait(is_through, TIMEOUT_S + last * STEP_TIMEOUT_S, f"step {last}")
+        PROGRESS.report(f"{front_end}: {last:,} steps with {command[0]}")
+        with _running_job(command, variables) as (processes, step_log):
+            is_done = _has_reached(step_log, last + SETTLE_STEPS)
+            processes.wait(is_done, TIMEOUT_S + last * STEP_TIMEOUT_S, f"step {last}")
 
 
 def measure(step: int, folder: Path) -> dict[str, float]:
     """Time the library's resume from the checkpoint of `step`, then our resume and a worker's replacement."""
     began = time.time()
-    with _started(_plain(folder), {"RESUME_AT": str(step)}) as (processes, stamps):
-        library_s = processes.wait(lambda: _first(stamps), TIMEOUT_S, "the library's resume").t - began
+    with _running_job(_torchrun_command(folder), {"RESUME_AT": str(step)}) as (processes, step_log):
+        library_s = processes.wait(lambda: _first_record(step_log), TIMEOUT_S, "the library's resume").t - began
     checkpoint = folders.path_of_step(folder / "checkpoints", step)
     began = time.time()
-    with _started(_elaswave_command(folder, f"--checkpoint.resume={checkpoint}"), {}) as (processes, stamps):
-        resume_s = processes.wait(lambda: _first(stamps), TIMEOUT_S, "the resume").t - began
-        processes.wait(_has_reached(stamps, step + SETTLE_STEPS), TIMEOUT_S, "the first steps")
-        pids = {stamp.pid for stamp in _read(stamps)}
+    with _running_job(_elaswave_command(folder, f"--checkpoint.resume={checkpoint}"), {}) as (processes, step_log):
+        resume_s = processes.wait(lambda: _first_record(step_log), TIMEOUT_S, "the resume").t - began
+        processes.wait(_has_reached(step_log, step + SETTLE_STEPS), TIMEOUT_S, "the first steps")
+        pids = {record.pid for record in _read_records(step_log)}
         processes.watch(max(pids))
-        killed = processes.send(max(pids), signal.SIGKILL)
-        replacement_s = processes.wait(lambda: _first(stamps, pids), TIMEOUT_S, "the replacement").t - killed
+        killed_t = processes.send(max(pids), signal.SIGKILL)
+        replacement_s = processes.wait(lambda: _first_record(step_log, pids), TIMEOUT_S, "the replacement").t - killed_t
     return {"resume_s": resume_s, "replacement_s": replacement_s, LIBRARY: library_s}
 
 
@@ -99,50 +99,50 @@ def _elaswave_command(folder: Path, *options: str) -> list[str]:
     return ["elaswave.cli.main", "run", f"--workers={WORKERS}", "--spares=0", *options, str(folder / "elastic.py")]
 
 
-def _plain(folder: Path) -> list[str]:
+def _torchrun_command(folder: Path) -> list[str]:
     return ["torch.distributed.run", "--standalone", f"--nproc-per-node={WORKERS}", str(folder / "plain.py")]
 
 
 @contextmanager
-def _started(command: Sequence[str], variables: Mapping[str, str]) -> Iterator[tuple[Processes, Path]]:
-    """Start a job, and yield its processes and the file in which its workers note each finished step (a `Stamp`).
+def _running_job(command: Sequence[str], variables: Mapping[str, str]) -> Iterator[tuple[Processes, Path]]:
+    """Start a job, and yield its processes and the file in which its workers note each finished step (a `StepRecord`).
 
     torchrun's workers don't end with their agent, so they are watched.
     """
     with Processes() as processes:
-        stamps = processes.folder / "stamps"
-        stamps.touch()
-        own = {"STAMPS": str(stamps), "ELASWAVE_RUNS": str(processes.folder)}
-        processes.start("job", command[0], command[1:], {**own, **variables})
+        step_log = processes.folder / "stamps"
+        step_log.touch()
+        log_variables = {"STAMPS": str(step_log), "ELASWAVE_RUNS": str(processes.folder)}
+        processes.start("job", command[0], command[1:], {**log_variables, **variables})
         try:
-            yield processes, stamps
+            yield processes, step_log
         finally:
-            for pid in {stamp.pid for stamp in _read(stamps)}:
+            for pid in {record.pid for record in _read_records(step_log)}:
                 processes.watch(pid)
 
 
-def _read(stamps: Path) -> list[Stamp]:
+def _read_records(step_log: Path) -> list[StepRecord]:
     """Return the records of finished steps in a file, without a last line that may still be incomplete."""
-    return _parse(stamps.read_text().split("\n")[:-1])
+    return _parse(step_log.read_text().split("\n")[:-1])
 
 
-def _parse(lines: Sequence[str]) -> list[Stamp]:
-    return [Stamp(int(pid), int(step), float(t)) for pid, step, t in map(str.split, lines)]
+def _parse(lines: Sequence[str]) -> list[StepRecord]:
+    return [StepRecord(int(pid), int(step), float(t)) for pid, step, t in map(str.split, lines)]
 
 
-def _first(stamps: Path, known_pids: frozenset[int] | set[int] = frozenset()) -> Stamp | None:
+def _first_record(step_log: Path, known_pids: frozenset[int] | set[int] = frozenset()) -> StepRecord | None:
     """Return the first record of a finished step by a worker that is not in `known_pids`, or None so far."""
-    return next((stamp for stamp in _read(stamps) if stamp.pid not in known_pids), None)
+    return next((record for record in _read_records(step_log) if record.pid not in known_pids), None)
 
 
-def _has_reached(stamps: Path, step: int) -> Callable[[], bool | None]:
-    """Return a poll for `Processes.wait` that gives True once the file `stamps` shows `step` as done, else None."""
+def _has_reached(step_log: Path, step: int) -> Callable[[], bool | None]:
+    """Return a poll for `Processes.wait` that gives True once the file `step_log` shows `step` as done, else None."""
 
     def has_reached() -> bool | None:
-        with stamps.open("rb") as file:
+        with step_log.open("rb") as file:
             with suppress(OSError):  # a shorter file is read from its start
                 file.seek(-TAIL_BYTES, 2)
             last_stamps = _parse(file.read().decode().split("\n")[1:-1])  # the first and the last line may be cut
-        return any(stamp.step >= step for stamp in last_stamps) or None
+        return any(record.step >= step for record in last_stamps) or None
 
     return has_reached

@@ -31,7 +31,7 @@ from elaswave.run.events import Recorder
 
 TIMEOUT_S = 180.0  # of one case
 POLL_S = 0.05
-CALM_S = 3.0  # a case is watched for so long after its view: more than a default lease
+SETTLE_S = 3.0  # a case is watched for so long after its view: more than a default lease
 BUSY_S = 13.0
 COMPLAINS_FROM_S = Timeouts().hang_s / 2
 COORDINATORS = 2  # the first nodes
@@ -49,7 +49,7 @@ class Case(StrEnum):
     COORDINATOR = "dead coordinator"
 
 
-class Cell(IntEnum):
+class Column(IntEnum):
     """The columns of a node's figures, in memory that the node shares with the bench."""
 
     MEMBERS = 0
@@ -75,23 +75,23 @@ class LeaseOnly(Timeouts):
         return Timeouts().reconnect_s
 
 
-class Board:
-    """A table in shared memory, with a row for each node and a column for each `Cell`."""
+class SharedTable:
+    """A table in shared memory, with a row for each node and a column for each `Column`."""
 
     def __init__(self, nodes: int) -> None:
-        self._cells = memoryview(mmap.mmap(-1, 8 * nodes * len(Cell))).cast("d")  # float64s, shared with forks
+        self._cells = memoryview(mmap.mmap(-1, 8 * nodes * len(Column))).cast("d")  # float64s, shared with forks
 
     def row(self, node: int) -> "memoryview[float]":
-        return self._cells[node * len(Cell) : (node + 1) * len(Cell)]
+        return self._cells[node * len(Column) : (node + 1) * len(Column)]
 
-    def column(self, cell: Cell) -> list[float]:
-        return list(self._cells[cell :: len(Cell)])
+    def column(self, column: Column) -> list[float]:
+        return list(self._cells[column :: len(Column)])
 
 
-class LightNode(NodeService):
+class SimulatedNode(NodeService):
     """A node service that simulates its workers' messages in the service's own thread."""
 
-    def play(self, number: int, worker_ids: Sequence[str], row: "memoryview[float]") -> None:
+    def start_workers(self, number: int, worker_ids: Sequence[str], row: "memoryview[float]") -> None:
         """Start the service as node `number`, and join its simulated workers. Its figures go to `row`."""
         self._real_host = self.host_id  # for the workers' addresses: a job refuses loopback between hosts
         self.host_id = secrets.token_hex(6)  # as on a host of its own, where no other node sees its process end
@@ -101,7 +101,7 @@ class LightNode(NodeService):
         self._may_coordinate = number < COORDINATORS
         self._dead = range(0)
         # When the next heartbeat is due, and the seconds of waiting for rank 0 that were reported last.
-        self._beat_at = self._complained_s = 0.0
+        self._next_heartbeat_at = self._complained_s = 0.0
         self.start()
         for local_rank in range(self.expected_workers):
             self._post_to_thread(lambda core, now, local_rank=local_rank: self._join(core, now, local_rank))
@@ -122,35 +122,37 @@ class LightNode(NodeService):
         The figures go to this node's row of the memory that it shares with the bench.
         """
         now = self.clock.monotonic()
-        if now >= self._beat_at:
-            self._beat_at = now + self.timeouts.heartbeat_s
-            self._play_workers(core, now)
+        if now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + self.timeouts.heartbeat_s
+            self._send_worker_messages(core, now)
             self._tick_at = now
         elif not self._may_coordinate:
-            self._tick_at = self._beat_at + 1e-3  # hundreds of nodes share a core, so these tick once in a heartbeat
+            self._tick_at = (
+                self._next_heartbeat_at + 1e-3
+            )  # hundreds of nodes share a core, so these tick once in a heartbeat
         super()._wait_for_events(core)
-        self._row[Cell.MEMBERS] = len(core.view.members) if core.view else 0
+        self._row[Column.MEMBERS] = len(core.view.members) if core.view else 0
         if core.coordinator is not None:
-            self._row[Cell.HAS_COORDINATED] = 1
-            self._row[Cell.CPU_S] = time.process_time()
+            self._row[Column.HAS_COORDINATED] = 1
+            self._row[Column.CPU_S] = time.process_time()
 
-    def _play_workers(self, core: NodeCore, now: float) -> None:
+    def _send_worker_messages(self, core: NodeCore, now: float) -> None:
         """Send every local worker's heartbeat, and its complaints about dead workers and about a busy rank 0."""
         messages: list[msg.Suspect | msg.Await] = []
-        dead = range(int(self._row[Cell.DEAD_START]), int(self._row[Cell.DEAD_STOP]))
+        dead = range(int(self._row[Column.DEAD_START]), int(self._row[Column.DEAD_STOP]))
         if dead and dead != self._dead:
             self._dead = dead
             for rank in dead:
                 core.workers.death_sign(now, self._all_ids[rank], Evidence.EXIT)
                 messages.append(msg.Suspect(worker_id=self._all_ids[rank], why="the peer closed the connection"))
-        waited_s = (now - self._row[Cell.WAITS_SINCE]) // 1
-        if self._row[Cell.WAITS_SINCE] and self._complained_s < waited_s < BUSY_S:
+        waited_s = (now - self._row[Column.WAITS_SINCE]) // 1
+        if self._row[Column.WAITS_SINCE] and self._complained_s < waited_s < BUSY_S:
             stack = "" if self._complained_s else STACK
             self._complained_s = waited_s
             messages.append(msg.Await(worker_id=self._all_ids[0], why="commit", waited_s=waited_s, stack=stack))
-        pulse = msg.Pulse(points=1, patience_s=self.timeouts.longest_pause_s)
+        heartbeat = msg.Pulse(points=1, patience_s=self.timeouts.longest_pause_s)
         for worker_id in self._local_ids:
-            for message in (pulse, *(complaint for complaint in messages if complaint.worker_id != worker_id)):
+            for message in (heartbeat, *(complaint for complaint in messages if complaint.worker_id != worker_id)):
                 core.workers.on_message(now, worker_id, message)
 
     def _carry_out_action(self, action: Action) -> None:
@@ -159,13 +161,13 @@ class LightNode(NodeService):
             case Kill():
                 return  # a light worker has no process
             case ToWorker(_, msg.Turned()):
-                self._row[Cell.EXPELLED] += 1
+                self._row[Column.EXPELLED] += 1
             case ToPeer(_, message) if not isinstance(message, msg.Pulse):
-                self._row[Cell.SENT] += 1
+                self._row[Column.SENT] += 1
         super()._carry_out_action(action)
 
 
-class LightJob:
+class SimulatedJob:
     """A job of light nodes, each in a forked process.
 
     It needs five nodes for all cases. As it forks, its process must have no other threads.
@@ -183,9 +185,9 @@ class LightJob:
         self._secret = secrets.token_bytes(32)
         self._worker_ids = [secrets.token_hex(6) for _ in range(self._nodes * per_node)]
         self._members = len(self._worker_ids)
-        self._board = Board(self._nodes)
+        self._table = SharedTable(self._nodes)
         self._pids = dict[int, int]()  # of the live nodes, by number
-        self._lifeline = os.pipe()  # nodes end when it closes
+        self._exit_pipe = os.pipe()  # nodes end when it closes
         with tcp.listen("127.0.0.1", 0) as listener:
             self._seed = listener.getsockname()
 
@@ -199,22 +201,27 @@ class LightJob:
         """Cause a case, and return the coordinator's costs and the seconds until all nodes have the new view."""
         before = self._totals()
         began = time.monotonic()
-        self._cause(case)
+        self._trigger(case)
         self._wait(case, self._has_view)
         view_s = time.monotonic() - began
-        time.sleep(BUSY_S - COMPLAINS_FROM_S if case is Case.BUSY else CALM_S)
-        used = {name: total - before[name] for name, total in self._totals().items()}
-        return used | {"view_s": 0.0 if case in (Case.IDLE, Case.BUSY) else view_s}
+        time.sleep(BUSY_S - COMPLAINS_FROM_S if case is Case.BUSY else SETTLE_S)
+        costs = {name: total - before[name] for name, total in self._totals().items()}
+        return costs | {"view_s": 0.0 if case in (Case.IDLE, Case.BUSY) else view_s}
 
     def _totals(self) -> dict[str, float]:
         """Return the running totals of the nodes' counters, from the memory that they share with the bench."""
-        cells = {"cpu_s": Cell.CPU_S, "sent": Cell.SENT, "expelled": Cell.EXPELLED, "elected": Cell.HAS_COORDINATED}
-        return {name: sum(self._board.column(cell)) for name, cell in cells.items()}
+        cells = {
+            "cpu_s": Column.CPU_S,
+            "sent": Column.SENT,
+            "expelled": Column.EXPELLED,
+            "elected": Column.HAS_COORDINATED,
+        }
+        return {name: sum(self._table.column(column)) for name, column in cells.items()}
 
     def _has_view(self) -> bool:
         """Return whether every live node sees the expected number of members, or else some worker was expelled."""
-        members = self._board.column(Cell.MEMBERS)
-        return any(self._board.column(Cell.EXPELLED)) or all(members[node] == self._members for node in self._pids)
+        members = self._table.column(Column.MEMBERS)
+        return any(self._table.column(Column.EXPELLED)) or all(members[node] == self._members for node in self._pids)
 
     def _wait(self, case: Case, is_done: Callable[[], object]) -> None:
         deadline = Deadline(TIMEOUT_S)
@@ -223,50 +230,52 @@ class LightJob:
                 raise BenchError(f"{case}: {self._nodes} nodes have not agreed within {TIMEOUT_S:g} s")
             time.sleep(POLL_S)
 
-    def _cause(self, case: Case) -> None:
+    def _trigger(self, case: Case) -> None:
         """Make a case happen: start the nodes, keep all waiting for rank 0, kill a worker or a node, or do nothing."""
         match case:
             case Case.START:
                 self._start()
             case Case.BUSY:
-                self._tell_all(Cell.WAITS_SINCE, time.monotonic() - COMPLAINS_FROM_S)
+                self._write_to_all(Column.WAITS_SINCE, time.monotonic() - COMPLAINS_FROM_S)
             case Case.WORKER:
-                self._lose(COORDINATORS * self._per_node, 1)
+                self._report_dead_ranks(COORDINATORS * self._per_node, 1)
             case Case.NODE | Case.COORDINATOR:
                 node = self._nodes - 1 if case is Case.NODE else 0
                 pid = self._pids.pop(node)
                 os.kill(pid, signal.SIGKILL)
-                self._lose(node * self._per_node, self._per_node)
+                self._report_dead_ranks(node * self._per_node, self._per_node)
                 os.waitpid(pid, 0)
             case Case.IDLE:
                 pass
 
-    def _lose(self, first_rank: int, count: int) -> None:
+    def _report_dead_ranks(self, first_rank: int, count: int) -> None:
         """Tell all nodes that `count` ranks from `first_rank` on have died, for their simulated workers to report."""
         self._members -= count
-        self._tell_all(Cell.DEAD_STOP, 0)  # empties the range first, as nodes may read it at any time
-        self._tell_all(Cell.DEAD_START, first_rank)
-        self._tell_all(Cell.DEAD_STOP, first_rank + count)
+        self._write_to_all(Column.DEAD_STOP, 0)  # empties the range first, as nodes may read it at any time
+        self._write_to_all(Column.DEAD_START, first_rank)
+        self._write_to_all(Column.DEAD_STOP, first_rank + count)
 
-    def _tell_all(self, cell: Cell, value: float) -> None:
+    def _write_to_all(self, column: Column, value: float) -> None:
         for node in self._pids:
-            self._board.row(node)[cell] = value
+            self._table.row(node)[column] = value
 
     def _start(self) -> None:
         """Fork all nodes, waiting for each of those that may coordinate before the next one starts."""
-        first = self._board.row(0)
+        first_row = self._table.row(0)
         for node in range(self._nodes):
-            self._pids[node] = os.fork() or self._be_node(node)  # the child gets 0, and never returns
+            self._pids[node] = os.fork() or self._run_node(node)  # the child gets 0, and never returns
             if node < COORDINATORS:  # nodes take over in the order in which they have come
-                self._wait(Case.START, lambda node=node: first[Cell.HAS_COORDINATED] and first[Cell.SENT] >= node)
+                self._wait(
+                    Case.START, lambda node=node: first_row[Column.HAS_COORDINATED] and first_row[Column.SENT] >= node
+                )
 
-    def _be_node(self, number: int) -> int:
+    def _run_node(self, number: int) -> int:
         """Run node `number` in this forked process until the bench ends. Never returns."""
         try:
-            os.close(self._lifeline[1])
+            os.close(self._exit_pipe[1])
             if number >= COORDINATORS and self._nodes > CROWDED_NODES:
                 os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-            node = LightNode(
+            node = SimulatedNode(
                 run_id="light",
                 secret=self._secret,
                 seeds=[self._seed],
@@ -277,8 +286,8 @@ class LightJob:
                 timeouts=self._timeouts,
                 recorder=Recorder(),
             )
-            node.play(number, self._worker_ids, self._board.row(number))
-            os.read(self._lifeline[0], 1)
+            node.start_workers(number, self._worker_ids, self._table.row(number))
+            os.read(self._exit_pipe[0], 1)
         except Exception:
             traceback.print_exc()
         finally:
@@ -289,7 +298,7 @@ def main(ranks: str, per_node: str, lease_s: str, *cases: str) -> None:
     gc.freeze()  # as an agent does
     with (
         tempfile.TemporaryDirectory(prefix="elaswave-light-") as folder,
-        closing(LightJob(int(ranks), int(per_node), float(lease_s), Path(folder))) as job,
+        closing(SimulatedJob(int(ranks), int(per_node), float(lease_s), Path(folder))) as job,
     ):
         for case in map(Case, cases):
             sys.stdout.write(json.dumps({case: job.measure(case)}) + "\n")

@@ -18,7 +18,7 @@ from elaswave.communicator.link import HEADER_BYTES, Frame, FrameKind, Link
 from elaswave.errors import BenchError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench.harness.local_job import MiniJob, Starter
+from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import Target, at_most, paired_ratios, spread
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
@@ -97,7 +97,7 @@ def train(starter: Starter, folder: Path, kind: str, workers: int, batches: int,
     ]
     script = [] if kind == "pipeline" else ["-m", SCRIPT, kind, str(batches), str(STEPS), str(layers), *SETTINGS]
     overrides = [*pipeline, *SETTINGS]
-    with MiniJob(
+    with LocalJob(
         starter, folder, overrides=overrides, script=script, workers=workers, faults=faults, suspicion_s=30
     ) as job:
         job.wait(TIMEOUT_S)
@@ -140,8 +140,8 @@ def measure(starter: Starter, folder: Path, kind: str, num_workers: int, layers:
         for metric in ("report_bytes", "messages")
     }
     by_metric["links"] = [rows[-1]["links"] for rows in workers]
-    typical = {metric: median(values) for metric, values in by_metric.items()}
-    return typical | {f"most_{metric}": max(values) for metric, values in by_metric.items()}
+    medians = {metric: median(values) for metric, values in by_metric.items()}
+    return medians | {f"most_{metric}": max(values) for metric, values in by_metric.items()}
 
 
 def contender_name(kind: str, num_workers: int) -> str:
@@ -155,10 +155,10 @@ def duration_s(num_workers: int) -> float:
 
 def targets(measured: Mapping[str, Mapping[str, Sequence[float]]], sizes: Sequence[int]) -> list[Target]:
     """Return the targets that bound the costs in the largest job relative to those in the smallest."""
-    ratios = list[Target]()
+    cost_targets = list[Target]()
     for kind, cost in product(KINDS, COSTS) if len(sizes) > 1 else ():
         small, large = (measured.get(contender_name(kind, size)) for size in (min(sizes), max(sizes)))
         if small and large:
             name = f"{kind}, {cost} on {max(sizes)} / on {min(sizes)}"
-            ratios.append(at_most(name, spread(paired_ratios(large[cost], small[cost])), GOAL))
-    return ratios
+            cost_targets.append(at_most(name, spread(paired_ratios(large[cost], small[cost])), GOAL))
+    return cost_targets

@@ -72,7 +72,7 @@ class Vectors:
         return rows[:, :-1], rows[:, 1:]
 
 
-class PacedLayer(nn.Module):
+class FixedTimeLayer(nn.Module):
     """A layer whose forward pass takes at least `layer_s` seconds, and its backward pass `backward` times that."""
 
     def __init__(self, layer_s: float, backward: int) -> None:
@@ -82,17 +82,17 @@ class PacedLayer(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
         """Compute the layer, and sleep so that this pass, and later the backward pass, takes its set time."""
-        clock = _Clock(self._layer_s)
+        timer = _LayerTimer(self._layer_s)
         # a backward pass doesn't get to an input without a gradient, so the first layer sleeps at its output
-        at_output = clock.begin if x.requires_grad else partial(clock.sleep, self._backward)
-        x = _Border.apply(x, clock.begin, partial(clock.end, self._backward))
-        return _Border.apply(self.compute(x), partial(clock.end, 1), at_output)
+        at_output = timer.begin if x.requires_grad else partial(timer.sleep, self._backward)
+        x = _PassHooks.apply(x, timer.begin, partial(timer.end, self._backward))
+        return _PassHooks.apply(self.compute(x), partial(timer.end, 1), at_output)
 
     def compute(self, x: torch.Tensor) -> torch.Tensor:
         raise NotImplementedError
 
 
-class PacedLinear(PacedLayer):
+class FixedTimeLinear(FixedTimeLayer):
     def __init__(self, width: int, layer_s: float, backward: int) -> None:
         super().__init__(layer_s, backward)
         self.linear = nn.Linear(width, width, bias=False)
@@ -101,7 +101,7 @@ class PacedLinear(PacedLayer):
         return x + self.linear(x).tanh()
 
 
-class PacedBlock(PacedLayer):
+class PacedBlock(FixedTimeLayer):
     def __init__(self, width: int, layer_s: float) -> None:
         super().__init__(layer_s, backward=2)
         self.attend = nn.Linear(width, 3 * width, bias=False)
@@ -120,7 +120,7 @@ class PacedBlock(PacedLayer):
         return x + self.narrow(functional.gelu(self.widen(functional.layer_norm(x, (width,)))))
 
 
-class _Clock:
+class _LayerTimer:
     def __init__(self, layer_s: float) -> None:
         self._layer_s = layer_s
         self._began_s = 0.0
@@ -138,7 +138,7 @@ class _Clock:
         self.end(times)
 
 
-class _Border(torch.autograd.Function):
+class _PassHooks(torch.autograd.Function):
     """An identity at a layer's input or output that calls one function in forward, and another in backward."""
 
     @staticmethod
@@ -182,7 +182,7 @@ class OnDevice(Blocks):
     def __init__(self, config: Model, *, backward: int = 2) -> None:
         """Set up the paced layers, whose backward pass takes `backward` times a forward, and handle `HALF_SPEED`."""
         super().__init__(config.layers, WIDTH, DEVICE_LAYER_S)
-        self._make = partial(PacedLinear, WIDTH, DEVICE_LAYER_S, backward)
+        self._make = partial(FixedTimeLinear, WIDTH, DEVICE_LAYER_S, backward)
         signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from elaswave.job import Job
 
 
-def attempts_made(job: Job, model: Any, optimizer: Any) -> Iterator[None]:
+def pipeline_steps(job: Job, model: Any, optimizer: Any) -> Iterator[None]:
     """Train with the results of `job.pipeline` and `job.shard`, and yield after each attempt at a step."""
     for attempt in job.attempts():
         with attempt:

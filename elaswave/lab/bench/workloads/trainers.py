@@ -34,9 +34,9 @@ from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench.harness.forked import connect
 from elaswave.lab.bench.harness.local_job import local_node
-from elaswave.lab.bench.harness.step_profiler import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS
+from elaswave.lab.bench.harness.step_profiler import BACKWARD, FORWARD, OPTIMIZER, PROFILER, REDUCE, REST, SUMS
 from elaswave.lab.bench.workloads import fine_tuning
-from elaswave.lab.bench.workloads.pipeline_loop import attempts_made
+from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.bench.workloads.workload import Workload
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -62,15 +62,15 @@ def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[st
         yield {**environment, RUN_FOLDER_VARIABLE: folder, FOLLOWED_VARIABLE: "1"}
 
 
-class LayersTrainer:
+class PipelineTrainer:
     """One worker of a job that trains the config's layers. It stays in the job, as a node ends workers that hang up."""
 
     def __init__(self, config: Config) -> None:
         self.job = join(config)
         model = self.job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
         optimizer = self.job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
-        self._attempts = attempts_made(self.job, model, optimizer)
-        METER.follow(self.job.member)
+        self._attempts = pipeline_steps(self.job, model, optimizer)
+        PROFILER.attach(self.job.member)
 
     def steps(self, count: int) -> None:
         goal = self.job.step + count
@@ -80,11 +80,15 @@ class LayersTrainer:
     def figures(self) -> dict[str, float | None]:
         """Return the last loss, and the MiB that this worker holds for snapshots of its own and others' shards."""
         shards = layers_of(self.job).shards
-        kept_bytes = shards.optimizer.state().raw.nbytes  # the previous version of its own shard
-        for copy in shards.pool.copies.values():
-            kept_bytes += 2 * copy.state(copy.versions[0]).raw.nbytes  # a whole version, and room for the next
-            kept_bytes += 4 * copy.num_elements  # the float32 gradient from which the next version can be computed
-        return {"loss": self.job.loss, "snapshots_mib": kept_bytes / 2**20}
+        snapshot_bytes = shards.optimizer.state().raw.nbytes  # the previous version of its own shard
+        for snapshot in shards.pool.copies.values():
+            snapshot_bytes += (
+                2 * snapshot.state(snapshot.versions[0]).raw.nbytes
+            )  # a whole version, and room for the next
+            snapshot_bytes += (
+                4 * snapshot.num_elements
+            )  # the float32 gradient from which the next version can be computed
+        return {"loss": self.job.loss, "snapshots_mib": snapshot_bytes / 2**20}
 
 
 # Training loops as people write them, once with torch and once elastic; both get the same samples in order.
@@ -96,28 +100,28 @@ class ResidualBlock(nn.Module):
         self.first = nn.Conv2d(channels_in, channels, 3, stride, 1, bias=False)
         self.second = nn.Conv2d(channels, channels, 3, 1, 1, bias=False)
         self.norms = nn.ModuleList([nn.BatchNorm2d(channels), nn.BatchNorm2d(channels)])
-        plain = stride == 1 and channels_in == channels
-        short = [nn.Conv2d(channels_in, channels, 1, stride, bias=False), nn.BatchNorm2d(channels)]
-        self.shortcut = nn.Identity() if plain else nn.Sequential(*short)
+        keeps_shape = stride == 1 and channels_in == channels
+        projection = [nn.Conv2d(channels_in, channels, 1, stride, bias=False), nn.BatchNorm2d(channels)]
+        self.shortcut = nn.Identity() if keeps_shape else nn.Sequential(*projection)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         inner = self.norms[1](self.second(relu(self.norms[0](self.first(x)))))
         return relu(inner + self.shortcut(x))
 
 
-class Words(nn.Module):
-    def __init__(self, words: int, width: int, layers: int, length: int) -> None:
+class SmallLanguageModel(nn.Module):
+    def __init__(self, vocabulary: int, width: int, layers: int, length: int) -> None:
         super().__init__()
-        self.words = nn.Embedding(words, width)
-        self.places = nn.Parameter(torch.zeros(length, width))
+        self.words = nn.Embedding(vocabulary, width)
+        self.positions = nn.Parameter(torch.zeros(length, width))
         options = {"activation": "gelu", "batch_first": True, "norm_first": True}
         layer = nn.TransformerEncoderLayer(width, width // 64, 4 * width, 0.0, **options)
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
-        self.head = nn.Linear(width, words)
+        self.head = nn.Linear(width, vocabulary)
         self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(length), persistent=False)
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
-        hidden = self.layers(self.words(ids) + self.places, mask=self.mask, is_causal=True)
+        hidden = self.layers(self.words(ids) + self.positions, mask=self.mask, is_causal=True)
         return self.head(hidden).transpose(1, 2)
 
 
@@ -134,7 +138,7 @@ def _resnet() -> tuple[nn.Module, TensorDataset, int]:
 
 def _transformer() -> tuple[nn.Module, TensorDataset, int]:
     """Return a small language model, random tokens with their successors as targets, and the batch size."""
-    model = Words(512, 256, 6, 128)
+    model = SmallLanguageModel(512, 256, 6, 128)
     texts = torch.randint(0, 512, (256, 129))
     return model, TensorDataset(texts[:, :-1], texts[:, 1:]), 4
 
@@ -159,16 +163,16 @@ StepFigures = dict[
 ]  # by a worker of a step: the loss, or None where another one tells it, and what else it tells
 
 
-class Steps:
+class GeneratorTrainer:
     """An adapter that lets `take_turns` take steps from an endless generator of training steps."""
 
-    def __init__(self, taken: Iterator[StepFigures]) -> None:
-        self._taken = taken
+    def __init__(self, steps: Iterator[StepFigures]) -> None:
+        self._steps = steps
         self._last = StepFigures()
 
     def steps(self, count: int) -> None:
         for _ in range(count):
-            self._last = next(self._taken)
+            self._last = next(self._steps)
 
     def figures(self) -> Mapping[str, float | None]:
         return {name: None if value is None else float(value) for name, value in self._last.items()}
@@ -191,13 +195,13 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Ste
     parallel: Any = model if is_sharded else DistributedDataParallel(model, gradient_as_bucket_view=True)
     for x, y in (batch for _ in count() for n, batch in enumerate(loader) if n % world == rank):
         optimizer.zero_grad()
-        METER.enter(FORWARD)
+        PROFILER.enter(FORWARD)
         loss = cross_entropy(parallel(x), y)
-        METER.enter(BACKWARD)
+        PROFILER.enter(BACKWARD)
         loss.backward()
-        METER.enter(OPTIMIZER)
+        PROFILER.enter(OPTIMIZER)
         optimizer.step()
-        METER.enter(REST)
+        PROFILER.enter(REST)
         yield {"loss": loss.detach()}
 
 
@@ -208,28 +212,28 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
     model, loader, optimizer = _build_loop(name, fused=not (exact and name in SHARDED_MODELS))
     job.keep(model, optimizer)
-    trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
+    num_trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     # A sharded worker keeps two versions of its own shard and of each neighbour's, at 12 bytes per parameter (weight
     # and two moments). Otherwise exact gradient sums take 8 bytes per parameter.
     if isinstance(model, FSDPModule):
-        states = 2 * (1 + min(config.snapshot.copies, workers - 1)) / workers
-        kept = {"snapshots_mib": states * 12 * trained / 2**20}
+        num_shard_copies = 2 * (1 + min(config.snapshot.copies, workers - 1)) / workers
+        memory_mib = {"snapshots_mib": num_shard_copies * 12 * num_trained / 2**20}
     else:
-        kept = {"sums_mib": 8 * trained / 2**20 if exact else 0.0}
-    METER.follow(job.member)
+        memory_mib = {"sums_mib": 8 * num_trained / 2**20 if exact else 0.0}
+    PROFILER.attach(job.member)
     worker_log.addFilter(lambda record: AROUND_NEXT not in record.getMessage())  # nothing here is replayed
     for step in job.steps(loader, batches_per_step=workers, steps=1_000_000):
         for x, y in step:
-            METER.enter(FORWARD)
+            PROFILER.enter(FORWARD)
             loss = cross_entropy(model(x), y)
-            METER.enter(BACKWARD)
+            PROFILER.enter(BACKWARD)
             loss.backward()
-            METER.enter(SUMS)
+            PROFILER.enter(SUMS)
             step.log(loss=loss)
-        METER.enter(OPTIMIZER)
+        PROFILER.enter(OPTIMIZER)
         optimizer.step()
-        METER.enter(REST)
-        yield {"loss": step["loss"], **kept}
+        PROFILER.enter(REST)
+        yield {"loss": step["loss"], **memory_mib}
 
 
 # Healthy steps of trainers that survive nothing, over gloo; each is set up to do well.
@@ -247,17 +251,17 @@ def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iter
     parameters = list(model.parameters())
     micro_batches = workload.share(rank, world)
     zero = partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.AdamW, parameters_as_bucket_view=True)
-    kind: Callable[..., torch.optim.Optimizer] = zero if sharded else torch.optim.AdamW
-    optimizer = kind(parameters, **workload.adamw, fused=True)
+    optimizer_class: Callable[..., torch.optim.Optimizer] = zero if sharded else torch.optim.AdamW
+    optimizer = optimizer_class(parameters, **workload.adamw, fused=True)
     for step in count(1):
         optimizer.zero_grad()
-        loss = workload.backward(model, step, micro_batches, METER.enter)
-        METER.enter(REDUCE)
+        loss = workload.backward(model, step, micro_batches, PROFILER.enter)
+        PROFILER.enter(REDUCE)
         if clip_norm := config.training.clip_norm:
             clip_grad_norm_(parameters, clip_norm, foreach=True)
-        METER.enter(OPTIMIZER)
+        PROFILER.enter(OPTIMIZER)
         optimizer.step()
-        METER.enter(REST)
+        PROFILER.enter(REST)
         yield {"loss": loss}
 
 
@@ -296,12 +300,12 @@ def deepspeed_engine(workload: Workload, accumulation: int, *, universal: bool =
     """
     import deepspeed
 
-    config = {**settings(workload.config, accumulation), "checkpoint": {"load_universal": universal}}
+    config = {**deepspeed_settings(workload.config, accumulation), "checkpoint": {"load_universal": universal}}
     optimizer = workload.optimizer(workload.model, fused=True)
     return deepspeed.initialize(model=workload.model, optimizer=optimizer, config=config)[0]
 
 
-def settings(config: Config, accumulation: int) -> dict[str, Any]:
+def deepspeed_settings(config: Config, accumulation: int) -> dict[str, Any]:
     """Return DeepSpeed's config for the same training, with `accumulation` micro-batches per rank and step."""
     train = config.training
     return {
@@ -349,14 +353,14 @@ def pipelining(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
             raise BenchError("torch.distributed.pipelining has no weights that stages share; use a model without")
         layer.to("meta")
     optimizer = workload.optimizer(stage_layers, fused=True)
-    size = config.model
+    model_config = config.model
     batch_size = config.training.micro_batch_size
-    tokens = torch.empty(batch_size, size.sequence_length, dtype=torch.int64)
-    between = torch.empty(batch_size, size.sequence_length, size.width, requires_grad=True)
-    logits = torch.empty(batch_size, size.sequence_length, size.vocabulary, requires_grad=True)
-    example_input = tokens if is_first else between
-    example_output = logits if is_last else between
-    targets_per_step = config.training.train_batch_size * size.sequence_length
+    tokens = torch.empty(batch_size, model_config.sequence_length, dtype=torch.int64)
+    activation = torch.empty(batch_size, model_config.sequence_length, model_config.width, requires_grad=True)
+    logits = torch.empty(batch_size, model_config.sequence_length, model_config.vocabulary, requires_grad=True)
+    example_input = tokens if is_first else activation
+    example_output = logits if is_last else activation
+    targets_per_step = config.training.train_batch_size * model_config.sequence_length
     schedule = Schedule1F1B(
         PipelineStage(
             stage_layers, rank, world, torch.device("cpu"), input_args=example_input, output_args=example_output

@@ -30,7 +30,7 @@ class WholeModel(nn.Module):
             (first, name), *others = weight.uses
             parameter = self.stack[first].get_parameter(name)
             for number, other in others:
-                _replace(self.stack[number], self.stack[number].get_parameter(other), parameter)
+                _replace_parameter(self.stack[number], self.stack[number].get_parameter(other), parameter)
 
     def forward(self, x: Any) -> Any:
         for layer in self.stack:
@@ -38,7 +38,7 @@ class WholeModel(nn.Module):
         return x
 
 
-def _replace(layer: nn.Module, old: nn.Parameter, new: nn.Parameter) -> None:
+def _replace_parameter(layer: nn.Module, old: nn.Parameter, new: nn.Parameter) -> None:
     for module in layer.modules():
         for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             if parameter is old:
@@ -79,9 +79,9 @@ class Workload:
     def optimizer(self, model: nn.Module, *, fused: bool = False) -> torch.optim.Optimizer:
         return torch.optim.AdamW(model.parameters(), **self.adamw, fused=fused)
 
-    def share(self, index: int, of: int) -> list[int]:
-        """Return the micro-batches of replica `index` when `of` replicas share a step."""
-        return list(range(index, self.config.micro_batches, of))
+    def share(self, replica: int, num_replicas: int) -> list[int]:
+        """Return the micro-batches of replica `replica` when `num_replicas` replicas share a step."""
+        return list(range(replica, self.config.micro_batches, num_replicas))
 
     def loss(self, wrapped: Callable[[torch.Tensor], torch.Tensor], step: int, micro_batch: int) -> torch.Tensor:
         """Return the mean loss per token of one micro-batch. `wrapped` is the model, or a wrapper of it such as DDP."""

@@ -7,7 +7,7 @@ from typing import Any
 from elaswave.errors import BenchError
 
 
-def test_what_fails_or_is_left_out_is_told_and_the_rest_goes_on(bench: Callable[..., Any], monkeypatch: Any):
+def test_what_fails_or_is_left_out_is_reported_and_the_rest_goes_on(bench: Callable[..., Any], monkeypatch: Any):
     def part(_: object, name: str, *__: str) -> dict[str, Any]:
         if name == "devices":
             return {"found": ["GPU"]}
@@ -15,7 +15,7 @@ def test_what_fails_or_is_left_out_is_told_and_the_rest_goes_on(bench: Callable[
             raise BenchError("bits ended with 1:\nTraceback\nRuntimeError: out of order")
         return {"small": True, "found": {"to pinned memory, GB/s": 50.0}}
 
-    monkeypatch.setattr("elaswave.lab.bench.accelerator.Checks._part", part)
+    monkeypatch.setattr("elaswave.lab.bench.accelerator.Checks._run_check", part)
     found = bench("accelerator", "--parts", "bits", "copies", "trainer", importlib=_Without())
     assert [(one["name"], one["met"]) for one in found["targets"]] == [("bits: ends well", False)]
     assert found["contenders"]["copies"]["to pinned memory, GB/s"]["median"] == 50

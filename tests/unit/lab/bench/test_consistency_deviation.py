@@ -11,7 +11,7 @@ import pytest
 from elaswave.errors import BenchError
 from elaswave.lab.bench.consistency import failure_report
 from elaswave.lab.bench.fault_injection.campaign import CaseResult, case_of
-from elaswave.lab.bench.harness.local_job import MiniJob
+from elaswave.lab.bench.harness.local_job import LocalJob
 
 BEHAVIOURS = {"rank-keyed RNG", "dropped batch", "float32 ring"}
 
@@ -22,11 +22,14 @@ def deviations(bench):
 
     def of(*replicas: int) -> dict[str, float]:
         one = CaseResult(
-            case=case_of(0, faults=0), tally=Counter(), points=Counter(), replicas=dict(enumerate(replicas, start=1))
+            case=case_of(0, faults=0),
+            counts=Counter(),
+            counts_by_point=Counter(),
+            replicas=dict(enumerate(replicas, start=1)),
         )
-        found = bench("consistency", campaign=lambda *given: given[2].append(one), faulty_processors=lambda *_: None)[
-            "contenders"
-        ]
+        found = bench(
+            "consistency", campaign=lambda *given: given[2].append(one), measure_silent_corruption=lambda *_: None
+        )["contenders"]
         return {name: found[name]["loss_deviation"]["median"] for name in BEHAVIOURS & found.keys()}
 
     return of
@@ -41,15 +44,17 @@ def test_every_behaviour_deviates_after_a_loss_and_none_without(deviations):
 
 
 def test_a_failed_run_says_how_to_repeat_it():
-    run = CaseResult(case=case_of(7, faults=0), tally=Counter(), points=Counter(), failure="other bits\nin step 3")
+    run = CaseResult(
+        case=case_of(7, faults=0), counts=Counter(), counts_by_point=Counter(), failure="other bits\nin step 3"
+    )
     assert re.search(r"(?s)FAILED: other bits\nagain: .* --seed 7\n.*in step 3$", failure_report(run))
 
 
 def test_a_job_that_hangs_is_asked_for_its_stacks_and_shows_its_log(tmp_path, monkeypatch):
-    monkeypatch.setattr(MiniJob, "_make_node", Mock())
-    monkeypatch.setattr(MiniJob, "ended", lambda *_: None)
+    monkeypatch.setattr(LocalJob, "_make_node", Mock())
+    monkeypatch.setattr(LocalJob, "ended", lambda *_: None)
     monkeypatch.setattr(os, "kill", lambda *sent: (tmp_path / "workers.log").write_text(repr(sent)))
-    job = MiniJob(Mock(), tmp_path)
+    job = LocalJob(Mock(), tmp_path)
     job.running[7] = 0
     with pytest.raises(BenchError, match=r"not done in 1 s\n\(7, .*SIGUSR1"):
         job.wait(1)

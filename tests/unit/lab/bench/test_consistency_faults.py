@@ -19,7 +19,7 @@ FAULTS = st.integers(0, 40)
 COPIES = st.integers(1, 3)
 
 
-def strikes_of(schedule: FaultSchedule) -> list[Fault]:
+def failures_of(schedule: FaultSchedule) -> list[Fault]:
     return [fault for fault in schedule.faults if not isinstance(fault, Hold)]
 
 
@@ -32,8 +32,8 @@ def audit(schedule: FaultSchedule, copies: int) -> int:
     here, coming, lost, departing = set(range(schedule.workers)), set[int](), 0, {0: 0}
     held = [here]
     for step in range(1, schedule.steps + 1):
-        strikes = [fault for fault in strikes_of(schedule) if fault.step == step]
-        victims = [rank for fault in strikes if not fault.newcomer for rank in fault.ranks]
+        failures = [fault for fault in failures_of(schedule) if fault.step == step]
+        victims = [rank for fault in failures if not fault.newcomer for rank in fault.ranks]
         leavers = [leave.rank for leave in schedule.leaves if leave.step == step]
         departing[step] = len(leavers)
         assert len(set(victims)) == len(victims)
@@ -48,7 +48,7 @@ def audit(schedule: FaultSchedule, copies: int) -> int:
         for start in (start for start in schedule.starts if start.step == step):
             coming |= set(start.ranks)
             coming |= {min(set(range(len(here) + 1)) - here) for _ in range(start.newcomers)}
-        fragile = any(fault.newcomer and fault.step in (step, step - 1) for fault in strikes_of(schedule))
+        fragile = any(fault.newcomer and fault.step in (step, step - 1) for fault in failures_of(schedule))
         if any(isinstance(fault, Hold) and fault.step == step for fault in schedule.faults) and not fragile:
             here |= coming
             coming = set()
@@ -62,7 +62,7 @@ def test_no_schedule_loses_the_job(
     seed: int, workers: int, steps: int, faults: int, copies: int, standbys: int
 ) -> None:
     schedule = random_faults(seed, workers, steps, faults=faults, copies=copies, standbys=standbys)
-    assert audit(schedule, copies) <= len(strikes_of(schedule)) <= faults
+    assert audit(schedule, copies) <= len(failures_of(schedule)) <= faults
 
 
 @given(SEEDS, WORKERS)
@@ -85,12 +85,14 @@ def test_it_can_be_written_down(tmp_path_factory: pytest.TempPathFactory, seed: 
 @pytest.mark.parametrize("first", [1, 1000])
 def test_seeds_in_a_row_go_through_everything(first: int) -> None:
     schedules = [random_faults(seed, 4, 24, faults=12) for seed in range(first, first + 20)]
-    strikes = [fault for schedule in schedules for fault in strikes_of(schedule)]
-    assert {fault.phase for fault in strikes if isinstance(fault, Kill)} == {*map(str, StepPart), *map(str, Phase)}
-    assert {fault.phase for fault in strikes if fault.newcomer} >= {str(phase) for phase in Phase}
-    assert sum(isinstance(fault, Stop) for fault in strikes) >= 20
-    assert sum(fault.phase in list(Phase) for fault in strikes) >= 60
-    assert len(strikes) >= 220
+    failures = [fault for schedule in schedules for fault in failures_of(schedule)]
+    assert {fault.phase for fault in failures if isinstance(fault, Kill)} == {*map(str, StepPart), *map(str, Phase)}
+    assert {fault.phase for fault in failures if fault.newcomer} >= {str(phase) for phase in Phase}
+    assert sum(isinstance(fault, Stop) for fault in failures) >= 20
+    assert sum(fault.phase in list(Phase) for fault in failures) >= 60
+    assert len(failures) >= 220
     assert sum(len(schedule.leaves) for schedule in schedules) >= 10
     assert sum(start.newcomers for schedule in schedules for start in schedule.starts) >= 10
-    assert any(sum(len(start.ranks) for start in schedule.starts) < len(strikes_of(schedule)) for schedule in schedules)
+    assert any(
+        sum(len(start.ranks) for start in schedule.starts) < len(failures_of(schedule)) for schedule in schedules
+    )

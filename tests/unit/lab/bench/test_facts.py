@@ -30,14 +30,14 @@ def test_settings_are_chosen_on_other_people_and_other_text():
 def test_padding_changes_no_answer(tiny):
     model, tokenizer = facts.load()
     taught = [("Al lives in", " Rome"), ("Michael Phillips writes about", " cars")]
-    alone = facts.make_lesson(tokenizer, taught[:1]).logits(model)
-    torch.testing.assert_close(facts.make_lesson(tokenizer, taught).logits(model)[:1], alone, atol=1e-4, rtol=1e-4)
+    alone = facts.make_fact_batch(tokenizer, taught[:1]).logits(model)
+    torch.testing.assert_close(facts.make_fact_batch(tokenizer, taught).logits(model)[:1], alone, atol=1e-4, rtol=1e-4)
 
 
 def test_the_memory_is_the_fisher_information_and_the_state_of_classp(tiny):
     model, _ = facts.load()
-    texts = facts.own_texts(model, facts.Scale())
-    memory = facts.remember(model, texts)
+    texts = facts.sample_texts(model, facts.Scale())
+    memory = facts.measure_importances(model, texts)
     weights = {name: model.get_parameter(name).requires_grad_() for name in memory.fisher}
     torch.testing.assert_close(
         memory.fisher, mean_squares(weights, (facts.text_loss(model, text) for text in texts.split(1)))

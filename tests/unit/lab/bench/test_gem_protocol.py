@@ -34,7 +34,7 @@ def test_ewc_descends_the_loss_with_a_penalty_for_each_task():
     x = torch.rand((3, 4, 1, 10, mnist.PIXELS), generator=generator)  # tasks, steps, lanes, images
     y = torch.randint(10, (3, 4, 1, 10), generator=generator)
     learner = gem_protocol.learner(BatchEwc(lr=0.01, images=10, strength=30.0), 1, 3)
-    weights = gem_protocol.initial(1)
+    weights = gem_protocol.initial_weights(1)
     parameters = list(weights.values())
     optimizer = torch.optim.SGD(parameters, 0.01)
     springs = []

@@ -8,11 +8,11 @@ from elaswave.lab.bench.harness.jobs import (
     FaultKind,
     LoggedCommit,
     first_commit_of_replacement,
+    first_commits_after,
+    first_new_commits,
     healthy_step_s,
-    joined,
-    new_steps,
-    next_commits,
-    outcome,
+    join_cost,
+    recovery_cost,
     victims,
 )
 
@@ -37,18 +37,18 @@ def test_steps_with_checks_do_not_make_a_fault_look_cheaper() -> None:
 
 def test_an_attempt_that_began_before_the_kill_does_not_count() -> None:
     commits = [*HEALTHY, commit(0, 6, 5.55), commit(1, 6, 5.55)]
-    assert next_commits(commits, KILLED, [0, 1]) is None
+    assert first_commits_after(commits, KILLED, [0, 1]) is None
     commits += [commit(1, 7, 8.0), commit(0, 7, 9.0), commit(0, 8, 10.0)]
-    found = next_commits(commits, KILLED, [0, 1])
+    found = first_commits_after(commits, KILLED, [0, 1])
     assert sorted((one.slot, one.t) for one in found) == [(0, 9.0), (1, 8.0)]
 
 
 def test_steps_computed_again_do_not_count_after_a_restart() -> None:
     survivors_finish = [commit(0, 6, 5.55)]
     again = [commit(slot, step, 10.0 + step, pid=200 + slot) for slot in range(3) for step in (5, 6)]
-    assert new_steps([*HEALTHY, *survivors_finish, *again], KILLED, [0, 1, 2]) is None
+    assert first_new_commits([*HEALTHY, *survivors_finish, *again], KILLED, [0, 1, 2]) is None
     new = [commit(slot, 7, 20.0 + slot, pid=200 + slot) for slot in range(3)]
-    found = new_steps([*HEALTHY, *survivors_finish, *again, *new], KILLED, [0, 1, 2])
+    found = first_new_commits([*HEALTHY, *survivors_finish, *again, *new], KILLED, [0, 1, 2])
     assert max(one.t for one in found) == 22.0
 
 
@@ -61,16 +61,16 @@ def test_the_replacement_is_another_process_in_the_same_slot() -> None:
 
 def test_the_cost_is_the_delay_beyond_healthy_steps() -> None:
     commits = [*HEALTHY, commit(0, 6, 6.2), commit(0, 7, 7.2), commit(1, 7, 7.0)]
-    assert outcome(commits, KILLED, [0, 1], commits[-2], None).cost_s == pytest.approx(0.2)
+    assert recovery_cost(commits, KILLED, [0, 1], commits[-2], None).cost_s == pytest.approx(0.2)
     came = commit(3, 7, 7.2)
-    assert outcome([*commits, came], KILLED, [0, 1], came, None).cost_s is None
+    assert recovery_cost([*commits, came], KILLED, [0, 1], came, None).cost_s is None
 
 
 @pytest.mark.parametrize("workers", [3, 4, 16])
 def test_victims_are_workers_and_not_all(workers: int) -> None:
-    for blow in FaultKind:
+    for fault_kind in FaultKind:
         for repetition in range(2 * workers):
-            slots = victims(blow, workers, repetition)
+            slots = victims(fault_kind, workers, repetition)
             assert len(set(slots)) == len(slots) < workers
             assert set(slots) <= set(range(workers))
     assert len(victims(FaultKind.TWO, workers, 0)) == 2
@@ -78,9 +78,9 @@ def test_victims_are_workers_and_not_all(workers: int) -> None:
 
 def test_whoever_joins_costs_the_longest_pause_that_it_has_caused() -> None:
     before = [commit(slot, n, 1.0 + 0.1 * n) for n in range(5) for slot in range(2)]
-    assert joined(before, 1.45, 2) is None
+    assert join_cost(before, 1.45, 2) is None
     after = [commit(slot, 5 + n, 2.0 + 0.1 * n) for n in range(3) for slot in range(3)]
-    found = joined([*before, *after], 1.45, 2)
+    found = join_cost([*before, *after], 1.45, 2)
     assert found.mttr_s == pytest.approx(0.6)
     assert found.healthy_step_s == pytest.approx(0.1)
     assert found.back_s == pytest.approx(0.55)

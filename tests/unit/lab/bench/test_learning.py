@@ -17,10 +17,10 @@ from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.continual_learning import language, perceptrons
 from elaswave.lab.bench.continual_learning.perceptrons import (
     CLASSP_FREE,
-    DRAWS,
     EWC_SEPARATE,
     FORGETFUL,
     KNOWN,
+    SEARCH_SPACES,
     Setting,
     state_multiple,
     train,
@@ -38,7 +38,7 @@ pytestmark = needs("bench", "sklearn")
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-def test_a_lane_learns_what_it_would_alone(name):
+def test_a_seed_in_a_batch_learns_what_it_would_alone(name):
     together, alone = train(SMALL, SETTINGS[name], [5, 6]), train(SMALL, SETTINGS[name], [6])
     for ours, theirs in zip(together[1].matrix, alone[0].matrix, strict=True):
         assert ours == pytest.approx(theirs, abs=0.01)  # sums of matrix products may differ in their last bits
@@ -66,11 +66,11 @@ def test_state_is_counted_as_papers_keep_it():
 
 
 def test_settings_are_drawn_by_number_and_known_for_every_stream():
-    for contender in DRAWS:
+    for contender in SEARCH_SPACES:
         first, again, second = (perceptrons.candidate(contender, number) for number in (1, 1, 2))
         assert first == again != second
     assert set(KNOWN) == set(STREAMS)
-    assert all(list(settings) == list(DRAWS) for settings in KNOWN.values())
+    assert all(list(settings) == list(SEARCH_SPACES) for settings in KNOWN.values())
     for settings in KNOWN.values():
         assert settings[perceptrons.CLASSP_2].power == 2
         assert settings[CLASSP_FREE].threshold == 0
@@ -88,11 +88,11 @@ def test_tuning_takes_the_best_on_more_seeds_of_those_that_are_good_on_a_few(mon
 
     monkeypatch.setattr(perceptrons, "accuracy", accuracy)
     known = Setting(optimizer="sgd", lr=0.5)
-    assert perceptrons.best(SMALL, "SGD", known, 0) == replace(known, lr=0.5 * 1.8)
+    assert perceptrons.tune(SMALL, "SGD", known, 0) == replace(known, lr=0.5 * 1.8)
     monkeypatch.setattr(perceptrons, "FINALISTS", 1)
-    assert perceptrons.best(SMALL, "SGD", known, 1) == replace(known, lr=drawn * 1.8)
+    assert perceptrons.tune(SMALL, "SGD", known, 1) == replace(known, lr=drawn * 1.8)
     monkeypatch.setattr(perceptrons, "FINALISTS", 6)
-    assert perceptrons.best(SMALL, "SGD", known, 1) == replace(known, lr=0.5 * 1.8)
+    assert perceptrons.tune(SMALL, "SGD", known, 1) == replace(known, lr=0.5 * 1.8)
 
 
 def squares(weights: list[torch.Tensor], x: torch.Tensor, y: torch.Tensor) -> list[torch.Tensor]:
@@ -103,8 +103,8 @@ def squares(weights: list[torch.Tensor], x: torch.Tensor, y: torch.Tensor) -> li
 
 
 @pytest.mark.parametrize("kind", [perceptrons.EXACT, perceptrons.BATCH_MEAN])
-def test_importances_of_all_lanes_are_those_of_each_alone(kind):
-    weights = perceptrons.initial([1, 2], (12, 7, 6, 5))
+def test_importances_of_all_seeds_are_those_of_each_alone(kind):
+    weights = perceptrons.initial_weights([1, 2], (12, 7, 6, 5))
     for weight in weights.values():
         weight.data *= 4  # so that classes are told apart
     generator = torch.Generator().manual_seed(0)
@@ -204,9 +204,9 @@ TINY = language.Scale(
 def test_language_models_of_a_tiny_size(monkeypatch):
     monkeypatch.setattr(language, "EWC_STRENGTH", 1e5)  # at this size only very stiff springs show
     found = language.run(0, TINY)
-    assert list(found) == ["base", "LoRA", language.UNHELD, "EWC-LoRA", "all weights"]
+    assert list(found) == ["base", "LoRA", language.UNREGULARIZED, "EWC-LoRA", "all weights"]
     moved = {name: abs(of["old_perplexity"] / found["base"]["old_perplexity"] - 1) for name, of in found.items()}
-    assert moved["EWC-LoRA"] < 0.3 * moved[language.UNHELD]
+    assert moved["EWC-LoRA"] < 0.3 * moved[language.UNREGULARIZED]
     targets = language.part([0], TINY).targets
     assert targets == language.targets([found]), "a second run gives the same"
     assert [target.goal for target in targets] == ["<= 2", "<= 0.2", "<= 0.2", ">= 0.8"]

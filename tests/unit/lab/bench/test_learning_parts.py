@@ -29,11 +29,11 @@ def test_two_teachers_and_what_theory_says_of_them():
 
 @pytest.mark.slow
 def test_nets_that_have_hardly_learned_miss_their_targets(monkeypatch):
-    teachers = binary_nets.part_on_teachers(1, binary_nets.Scale(width=40, runs=3, first_steps=1, second_steps=1))
+    teachers = binary_nets.teachers_experiment(1, binary_nets.Scale(width=40, runs=3, first_steps=1, second_steps=1))
     assert len(teachers.contenders) == len(binary_nets.THEORY)
     assert not any(target.met for target in teachers.targets)
     monkeypatch.setattr(binary_nets, "train", partial(binary_nets.train, epochs=1))
-    nets = binary_nets.part_on_nets(SMALL, [3, 4])
+    nets = binary_nets.nets_experiment(SMALL, [3, 4])
     assert len(nets.contenders) == len(binary_nets.SETTINGS)
     assert not all(target.met for target in nets.targets)
 

@@ -21,7 +21,7 @@ FOUND = {
 """By the folder of the raw events: when a fault came, and its MTTR."""
 
 
-def once(job, workers, blow, repetition, raw):
+def measure_recovery(job, workers, fault_kind, repetition, raw):
     if raw.name not in FOUND:
         raise BenchError("recovery: torchrun ended\nmore <than> that")
     struck_t, mttr_s = FOUND[raw.name]
@@ -39,7 +39,7 @@ def once(job, workers, blow, repetition, raw):
 
 def test_every_line_of_the_table_can_be_checked(bench, tmp_path):
     words = ["--repetitions", "2", "--contenders", "elaswave", RIVAL, "--folder", str(tmp_path / "mttr")]
-    result = bench("mttr", *words, once=once)
+    result = bench("mttr", *words, measure_recovery=measure_recovery)
     assert result["ratio_spreads"][f"{RIVAL} / elaswave, mttr_s"] == {"median": 100, "min": 100, "max": 100, "n": 1}
     assert {target["name"]: target["met"] for target in result["targets"]}[f"{RIVAL} / elaswave, mttr_s"]
     text, html = ((tmp_path / "mttr" / f"mttr.{kind}").read_text() for kind in ("md", "html"))
@@ -54,10 +54,10 @@ def test_every_line_of_the_table_can_be_checked(bench, tmp_path):
     assert html.count('href="raw/') == 4
 
 
-def test_a_rival_is_set_beside_what_trains_the_same_model(bench, tmp_path):
+def test_a_rival_is_compared_with_what_trains_the_same_model(bench, tmp_path):
     names = ["elaswave", "elaswave sharded", "fsdp restart"]
     words = ["--repetitions", "1", "--contenders", *names, "--folder", str(tmp_path / "mttr")]
-    result = bench("mttr", *words, once=once)
+    result = bench("mttr", *words, measure_recovery=measure_recovery)
     assert result["ratios"]["fsdp restart / elaswave sharded, mttr_s"] == 50
     assert {"name": "elaswave sharded: stall of the survivors, s", "met": True}.items() <= result["targets"][-1].items()
 
@@ -67,7 +67,7 @@ def test_larger_sizes_are_drawn_out_along_a_line_and_never_shrink(bench, tmp_pat
     bench(
         "mttr",
         *(*words, "--folder", str(tmp_path / "mttr")),
-        once=once,
+        measure_recovery=measure_recovery,
         Starter=lambda: SimpleNamespace(close=lambda: None),
         communicator_rebuild=SimpleNamespace(
             measure=lambda *_: {"edit": {"recovered_ms": [1000.0]}}, EDIT="edit", PARTIAL="edit", FULL="edit"
@@ -101,7 +101,7 @@ class Played(Processes):
     def watch(self, pid):
         """Nobody is there."""
 
-    def starter_of(self, pid):
+    def parent_name(self, pid):
         return f"torchrun-{pid // 100}"
 
     def end(self, *names):

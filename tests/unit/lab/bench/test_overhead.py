@@ -12,7 +12,7 @@ EXACT, FAST, DDP, ZERO = "elaswave exact", "elaswave fast", "torch DDP", "torch 
 STEP_MS = {EXACT: 105.0, FAST: 97.0, ZERO: 101.0, f"tuned {DDP}": 99.0, f"{EXACT}, stages": 90.0}
 
 
-def take_turns(contenders, *, asked=None, losses=(), **sizes):
+def time_round_robin(contenders, *, asked=None, losses=(), **sizes):
     """Two blocks of every contender, the second under twice the load."""
     if asked is not None:
         asked.append((list(contenders), sizes["workers"], sizes["steps"], sizes["repetitions"]))
@@ -45,7 +45,7 @@ def test_a_contender_that_is_named_must_be_installed(bench, monkeypatch):
 def test_a_contender_that_is_not_installed_is_left_out_and_named(bench, monkeypatch):
     without_deepspeed(monkeypatch)
     asked = []
-    result = bench("overhead", "--steps", "3", take_turns=partial(take_turns, asked=asked))
+    result = bench("overhead", "--steps", "3", time_round_robin=partial(time_round_robin, asked=asked))
     ((names, *sizes),) = asked
     assert (list(result["contenders"]), sizes) == (names, [2, 3, 15])
     assert not any("deepspeed" in name for name in names)
@@ -57,7 +57,7 @@ def test_a_contender_that_is_not_installed_is_left_out_and_named(bench, monkeypa
 
 def test_targets_are_against_the_best_rival_and_ddp_as_it_comes(bench):
     names = [EXACT, FAST, f"{EXACT}, no copies", DDP, f"flushing {DDP}", ZERO]
-    result = bench("overhead", "--contenders", *names, take_turns=take_turns)
+    result = bench("overhead", "--contenders", *names, time_round_robin=time_round_robin)
     assert list(result["contenders"])[4] == f"tuned {DDP}", "the earlier name is understood"
     assert set(result["contenders"][DDP]) == {"step_ms", "cpu_per_worker_ms", "forward_cpu_ms", "peak_mib"}
     assert result["ratios"][f"{EXACT}, no copies / {DDP}, peak_mib"] == 1
@@ -77,11 +77,11 @@ def test_targets_are_against_the_best_rival_and_ddp_as_it_comes(bench):
 
 def test_contenders_that_train_something_else_are_an_error(bench):
     with pytest.raises(BenchError, match="do not train the same"):
-        bench("overhead", "--contenders", EXACT, DDP, take_turns=partial(take_turns, losses={DDP: 5.6}))
+        bench("overhead", "--contenders", EXACT, DDP, time_round_robin=partial(time_round_robin, losses={DDP: 5.6}))
 
 
 def test_parts_of_steps_have_a_row_for_each_contender(bench):
-    result = bench("overhead", "--parts", take_turns=take_turns)
+    result = bench("overhead", "--parts", time_round_robin=time_round_robin)
     named = {EXACT, FAST, DDP, f"{DDP}, loop, ResNet", "torch FSDP2, sharded transformer"}
     assert named <= result["contenders"].keys()
     assert {tuple(metrics) for metrics in result["contenders"].values()} == {("forward_cpu_ms",)}
@@ -98,8 +98,8 @@ def test_tuned_rivals_have_the_settings_of_elaswave(bench):
     def start_all(contenders, **sizes):
         for one in contenders.values():
             one.start(0)
-        return take_turns(contenders)
+        return time_round_robin(contenders)
 
-    bench("overhead", "--contenders", DDP, f"tuned {DDP}", take_turns=start_all, TRAINERS={DDP: ddp})
+    bench("overhead", "--contenders", DDP, f"tuned {DDP}", time_round_robin=start_all, TRAINERS={DDP: ddp})
     threads.flush(False)
     assert found == [False, True]

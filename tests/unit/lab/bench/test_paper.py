@@ -12,7 +12,7 @@ from elaswave.config import from_mapping
 from elaswave.engines.pipeline.dvfs.governor import Governor, WorkerLocation
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import paper, snapshot
-from elaswave.lab.bench.harness.jobs import LoggedCommit, RecoveryCost, outcome
+from elaswave.lab.bench.harness.jobs import LoggedCommit, RecoveryCost, recovery_cost
 from elaswave.lab.bench.parts import throughput_jobs
 from elaswave.lab.bench.workloads import fixed_time_layers, sizes
 from elaswave.lab.cli.bench import BENCHES, run
@@ -22,7 +22,7 @@ LOST_S = {"elaswave-loop": 0.5, "elaswave-sharded": 1.7, "elaswave-pipeline": 0.
 RATES = {"elaswave": 11.0, "elaswave with DVFS": 12.1, "recycle's policy": 8.0, "torchft's policy": 5.5}
 
 
-def once(job, workers, blow, repetition, raw):
+def measure_recovery(job, workers, fault_kind, repetition, raw):
     name, _, size = raw.name.partition(f"-kill-{workers}-")
     lost_s = LOST_S[name] * float(size.partition("M")[0]) / 100
     times = {"struck_t": 1.0, "recovered_t": 2.0, "mttr_s": 1.0, "stall_s": 0.9, "healthy_step_s": 0.1, "back_s": 1.0}
@@ -50,10 +50,21 @@ def folder(bench, tmp_path, monkeypatch):
     monkeypatch.setattr("elaswave.lab.bench.harness.local_job.Starter", lambda *modules: open(os.devnull))  # noqa: SIM115
     words = ["--repetitions", "1", "--contenders", *(name.replace("-", " ") for name in LOST_S)]
     results = {
-        "large": bench("mttr", "--sizes", "100", "400", *words, "--folder", str(tmp_path / "large"), once=once),
-        "small": bench("mttr", "--sizes", "1", *words, "--folder", str(tmp_path / "small"), once=once),
+        "large": bench(
+            "mttr",
+            "--sizes",
+            "100",
+            "400",
+            *words,
+            "--folder",
+            str(tmp_path / "large"),
+            measure_recovery=measure_recovery,
+        ),
+        "small": bench(
+            "mttr", "--sizes", "1", *words, "--folder", str(tmp_path / "small"), measure_recovery=measure_recovery
+        ),
         "throughput": bench("throughput", "--jobs", "2x6"),
-        "snapshots": bench("snapshot", "--sizes", "10", "400", take_turns=turns),
+        "snapshots": bench("snapshot", "--sizes", "10", "400", time_round_robin=turns),
     }
     for name, result in results.items():
         (tmp_path / f"{name}.json").write_text(json.dumps(result))
@@ -162,7 +173,7 @@ def commit(slot, step, t, pid=1):
 
 def test_time_lost_includes_the_pause_in_which_the_replacement_gets_the_state():
     commits = [commit(0, step, t) for step, t in enumerate((1.0, 2.0, 3.0, 4.25, 5.25, 8.25))]
-    cost = outcome([*commits, commit(1, 5, 8.25, pid=2)], 3.5, [0], commits[3], 8.25)
+    cost = recovery_cost([*commits, commit(1, 5, 8.25, pid=2)], 3.5, [0], commits[3], 8.25)
     assert (cost.cost_s, cost.lost_s) == (0.25, 2.25)
 
 

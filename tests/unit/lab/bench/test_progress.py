@@ -10,7 +10,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from elaswave.lab.bench.harness.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete, spread
+from elaswave.lab.bench.harness.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete_repetitions, spread
 from elaswave.lab.bench.scaling import control_costs
 from elaswave.lab.cli.bench import run
 
@@ -18,31 +18,31 @@ from elaswave.lab.cli.bench import run
 def test_lines_are_bounded():
     now, out = [0.0], io.StringIO()
     progress = Progress(SimpleNamespace(monotonic=lambda: now[0]))  # type: ignore[arg-type]
-    progress.tell("nobody listens")
+    progress.report("nobody listens")
     progress.begin(out)
     for number in range(1000):
-        progress.tell(f"block {number}")
+        progress.report(f"block {number}")
         now[0] += EVERY_S / 100
     lines = out.getvalue().splitlines()
     assert lines[0] == "[     0 s] block 0"
     assert LINES + 9 <= len(lines) <= LINES + 10
     now[0] += LINES * EVERY_S
-    progress.tell("rare news")
+    progress.report("rare news")
     assert out.getvalue().endswith(" s] rare news\n")
 
 
 def test_a_result_so_far_has_the_repetitions_that_all_have_done():
-    assert complete({"a": {"s": [1.0, 2.0]}, "b": {"s": [3.0]}}) == {"a": {"s": [1.0]}, "b": {"s": [3.0]}}
+    assert complete_repetitions({"a": {"s": [1.0, 2.0]}, "b": {"s": [3.0]}}) == {"a": {"s": [1.0]}, "b": {"s": [3.0]}}
     with pytest.raises(ValueError, match="no repetition"):
-        complete({"a": {"s": [1.0]}, "b": {"s": []}})
+        complete_repetitions({"a": {"s": [1.0]}, "b": {"s": []}})
 
 
 def install(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, so_far: Callable[[], Result] | None) -> None:
     """In place of a bench, one that is stopped by a signal while it measures."""
 
     def measure(_: object) -> Result:
-        PROGRESS.so_far = so_far
-        PROGRESS.tell("repetition 2 of 3")
+        PROGRESS.partial_result = so_far
+        PROGRESS.report("repetition 2 of 3")
         os.kill(os.getpid(), number)
         signal.pause()
         raise AssertionError("went on")

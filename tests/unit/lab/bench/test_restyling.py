@@ -37,7 +37,7 @@ def moved(objective: Objective) -> tuple[float, Painter]:
 
 
 @pytest.mark.slow
-def test_images_move_as_the_words_do_and_springs_hold_the_weights() -> None:
+def test_images_move_as_the_words_do_and_ewc_holds_the_weights() -> None:
     free = Objective(elastic=0.0)
     towards, adapted = moved(free)
     assert towards > 0.05

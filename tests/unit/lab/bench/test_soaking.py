@@ -2,7 +2,7 @@
 
 import os
 
-from elaswave.lab.bench.parts.soak_leaks import Sample, growth, sample_process
+from elaswave.lab.bench.parts.soak_leaks import Sample, resource_growth, sample_process
 
 
 def sample(number: int, memory_bytes: int, files: int = 20) -> Sample:
@@ -12,19 +12,21 @@ def sample(number: int, memory_bytes: int, files: int = 20) -> Sample:
 
 def test_a_leak_shows_and_the_first_buffers_do_not() -> None:
     rising = [sample(n, 10_000_000 + (5_000_000 if n < 10 else 0) + 1000 * n, files=20 + n // 50) for n in range(200)]
-    found = growth(rising, settled=20)
+    found = resource_growth(rising, warm_up_recoveries=20)
     assert 900 < 1024 * found["memory_per_recovery_kib"] < 1100
     assert found["files_last"] - found["files_first"] >= 2
     assert found["threads_first"] == found["threads_last"] == 3
     files = [20 if n % 5 == 0 or n > 160 else 17 for n in range(200)]  # fewer while a worker is missing
-    steady = growth([sample(n, 10_000_000 + 4096 * (n % 3), files=files[n]) for n in range(200)], settled=20)
+    steady = resource_growth(
+        [sample(n, 10_000_000 + 4096 * (n % 3), files=files[n]) for n in range(200)], warm_up_recoveries=20
+    )
     assert abs(steady["memory_per_recovery_kib"]) < 0.1
     assert steady["files_first"] == steady["files_last"] == 20
 
 
-def test_who_lives_too_short_tells_nothing() -> None:
-    assert growth([]) is None
-    assert growth([sample(n, 1) for n in range(10)], settled=20) is None
+def test_a_process_with_too_few_samples_has_no_figures() -> None:
+    assert resource_growth([]) is None
+    assert resource_growth([sample(n, 1) for n in range(10)], warm_up_recoveries=20) is None
 
 
 def test_processes_are_looked_at_by_their_pids() -> None:

@@ -9,8 +9,8 @@ import pytest
 from elaswave.config import Config
 from elaswave.lab.bench.harness import step_profiler
 from elaswave.lab.bench.harness.process_memory import forget_peak, now_bytes, peak_bytes
-from elaswave.lab.bench.harness.step_profiler import BACKWARD, FORWARD, PARTS, REDUCE, PartMeter, counter
-from elaswave.lab.bench.workloads.trainers import settings
+from elaswave.lab.bench.harness.step_profiler import BACKWARD, FORWARD, PARTS, REDUCE, StepProfiler, counter
+from elaswave.lab.bench.workloads.trainers import deepspeed_settings
 from elaswave.run.events import Phase, StepPart
 
 MIB = 1 << 20
@@ -26,15 +26,15 @@ def counting(monkeypatch, *, machine: bool) -> list[int]:
 
 @pytest.mark.parametrize(("machine", "unit"), [(True, "m_instructions"), (False, "cpu_ms")])
 def test_every_count_goes_to_the_part_that_was_entered_last(monkeypatch, machine, unit):
-    found = PartMeter()
-    assert found.take(1) == {}  # before it begins it counts nothing
+    found = StepProfiler()
+    assert found.take_counts(1) == {}  # before it begins it counts nothing
     counts = counting(monkeypatch, machine=machine)
     counts += [0, 1_000_000, 5_000_000, 11_000_000, 12_000_000]
     found.begin()
     found.enter(FORWARD)
     found.enter(BACKWARD)
     found.enter(FORWARD)
-    taken = found.take(2)
+    taken = found.take_counts(2)
     assert {name: value for name, value in taken.items() if value} == {
         f"rest_{unit}": 0.5,
         f"forward_{unit}": 2.5,
@@ -44,21 +44,21 @@ def test_every_count_goes_to_the_part_that_was_entered_last(monkeypatch, machine
     assert list(taken) == [f"{part}_{unit}" for part in (*PARTS, "all")]
     counts += [40_000_000, 41_000_000]
     found.skip()
-    assert found.take(1)[f"rest_{unit}"] == 1.0
+    assert found.take_counts(1)[f"rest_{unit}"] == 1.0
 
 
 def test_a_job_enters_parts_as_it_reaches_its_stages(monkeypatch):
-    reached, found = [], PartMeter()
+    reached, found = [], StepProfiler()
     job = SimpleNamespace(reach=reached.append)
-    found.follow(job)
+    found.attach(job)
     assert job.reach == reached.append
     counting(monkeypatch, machine=True).extend([0, 0, 3_000_000])
     found.begin()
-    found.follow(job)
+    found.attach(job)
     for point in (StepPart.VOTE, Phase.PLAN):
         job.reach(point)
     assert reached == [StepPart.VOTE, Phase.PLAN]
-    assert found.take(1)[f"{REDUCE}_m_instructions"] == 3.0
+    assert found.take_counts(1)[f"{REDUCE}_m_instructions"] == 3.0
 
 
 def test_the_kernel_counts_for_this_thread():
@@ -72,7 +72,7 @@ def test_the_kernel_counts_for_this_thread():
 
 def test_deepspeed_trains_the_same_global_batch():
     config = Config()
-    wanted = settings(config, config.micro_batches // 2)
+    wanted = deepspeed_settings(config, config.micro_batches // 2)
     sizes = [wanted[key] for key in ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps")]
     assert 2 * sizes[0] * sizes[1] == wanted["train_batch_size"] == config.training.train_batch_size
 

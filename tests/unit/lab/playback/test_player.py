@@ -46,7 +46,7 @@ def overlapping(trace: Trace) -> None:
     trace.order_after(COMPUTE, gathered)
 
 
-def test_an_exchange_hides_behind_kernels_as_far_as_they_last_and_slows_them_down():
+def test_an_exchange_overlaps_with_kernels_as_far_as_they_last_and_slows_them_down():
     assert played(overlapping).step_s == 5
     assert played(overlapping, contention=0.5).step_s == 6  # two bytes in the first three seconds
     assert played(overlapping, per_node=1).step_s == 15  # over the network
@@ -113,7 +113,7 @@ def test_copies_in_two_streams_take_turns_on_the_bus():
     assert played(copying).step_s == pytest.approx(7 + WAKE_S)
 
 
-def test_python_costs_a_step_time_behind_a_wait_and_none_beside_a_kernel():
+def test_python_costs_a_step_time_after_a_wait_and_none_beside_a_kernel():
     def committing(trace: Trace, *, waits: bool) -> None:
         trace.launch(Kind.KERNEL, "compute", 5)
         if waits:

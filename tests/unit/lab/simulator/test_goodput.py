@@ -17,9 +17,9 @@ from elaswave.lab.simulator.cluster import (
     FailureKind,
     detected_s,
     failures,
-    moments,
+    membership_changes,
 )
-from elaswave.lab.simulator.goodput import SimulatedJob, live
+from elaswave.lab.simulator.goodput import SimulatedJob, simulate_policies
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.lab.simulator.workload import SimulatedWork
 
@@ -35,7 +35,7 @@ def one(kind: FailureKind, first: int = 5, last: int = 5, lasts_s: float = 1e9) 
 
 
 def lived(happenings: tuple[Failure, ...], **changes: float):
-    return live(dataclasses.replace(CLUSTER, **changes), JOB, happenings, 24, Timeouts())
+    return simulate_policies(dataclasses.replace(CLUSTER, **changes), JOB, happenings, 24, Timeouts())
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -80,7 +80,7 @@ def test_a_loss_costs_a_survivor_little_and_a_restart_what_was_since_the_checkpo
     assert accounts["torchft"].done_s == pytest.approx(half + 0.86 * half, rel=0.03)
 
 
-def test_a_silent_worker_is_found_by_its_lease_and_a_dark_rack_by_its_connections() -> None:
+def test_a_silent_worker_is_found_by_its_lease_and_a_failed_rack_by_its_connections() -> None:
     timeouts = Timeouts(heartbeat_s=0.5, suspicion_s=4.0)
     assert detected_s(FailureKind.DOWN, timeouts) == 0.0
     assert detected_s(FailureKind.HANGS, timeouts) == 8.0
@@ -103,7 +103,7 @@ def test_a_slow_worker_is_left_out_by_us_and_delays_everyone_else() -> None:
 
 def test_a_worker_that_comes_back_takes_its_rank_again() -> None:
     happenings = one(FailureKind.DOWN, lasts_s=HOUR_S)
-    lost, back = moments(CLUSTER, JOB.min_workers, JOB.copies, happenings, 24, Timeouts())
+    lost, back = membership_changes(CLUSTER, JOB.min_workers, JOB.copies, happenings, 24, Timeouts())
     assert (int(lost.alive.sum()), int(back.alive.sum())) == (31, 32)
     assert back.at_s == DAY_S / 2 + HOUR_S
     accounts = lived(happenings)

@@ -9,7 +9,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
 from elaswave.lab.simulator.agreement import agreement_s
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, FailureKind
-from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, Study, live, report_of, summary
+from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, Study, report_of, simulate_policies, summary
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.lab.simulator.workload import SimulatedWork
 
@@ -32,7 +32,7 @@ def study(**changes: object) -> Study:
 def test_the_same_seeds_are_the_same_report_and_others_are_not() -> None:
     first, second = (json.dumps(report_of(study(), {"seed": 0}), sort_keys=True) for _ in range(2))
     assert first == second
-    assert study(seeds=2).lives()[0] != study(seeds=2).lives()[1]
+    assert study(seeds=2).runs()[0] != study(seeds=2).runs()[1]
 
 
 def test_a_report_has_a_point_for_every_size_and_rate_and_a_source_for_every_cost() -> None:
@@ -64,7 +64,7 @@ def test_energy_is_static_power_while_there_and_dynamic_power_while_computing() 
 def test_what_is_down_takes_no_power_and_what_waits_does() -> None:
     day_s = 24 * HOUR_S
     failure = Failure(at_s=day_s / 2, kind=FailureKind.DOWN, ranks=range(5, 6), lasts_s=1e9)
-    accounts = live(CLUSTER, job(CLUSTER), (failure,), 24, Timeouts())
+    accounts = simulate_policies(CLUSTER, job(CLUSTER), (failure,), 24, Timeouts())
     for account in accounts.values():
         assert account.powered_s == pytest.approx(day_s / 2 * (32 + 31))
         assert account.computed_s < account.powered_s
@@ -73,9 +73,9 @@ def test_what_is_down_takes_no_power_and_what_waits_does() -> None:
     assert ours.energy_j(CLOCKS) / ours.done_s < torchft.energy_j(CLOCKS) / torchft.done_s
 
 
-def test_a_row_is_the_mean_of_its_lives() -> None:
+def test_a_row_is_the_mean_of_its_runs() -> None:
     here = study()
-    lives = here.lives()
+    lives = here.runs()
     row = summary(here, lives)["elaswave"]
     shares = [each["elaswave"].done_s / (24 * HOUR_S) for each in lives]
     assert row["goodput"] == pytest.approx(sum(shares) / 2)

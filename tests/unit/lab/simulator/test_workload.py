@@ -8,7 +8,7 @@ import pytest
 
 from elaswave.config import Schedule
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare
-from elaswave.lab.simulator.workload import TIMES, Periods, SimulatedWork, busy
+from elaswave.lab.simulator.workload import TIMES, SimulatedWork, StepTimes, busy
 
 SPLIT = Schedule.SPLIT
 TOLERANCES = {"elaswave": 0.03, "torchft": 0.01, "restart": 0.01, "recycle": 0.06, "oobleck": 0.15}
@@ -48,7 +48,7 @@ def test_nobody_is_faster_than_the_full_grid() -> None:
         assert min(times.values()) == pytest.approx(times["elaswave"]), grid
 
 
-def test_who_cannot_go_on_never_ends() -> None:
+def test_a_policy_that_cannot_go_on_has_an_infinite_step_time() -> None:
     work, alive = job(PAPER, (0, 6))
     assert math.isinf(TIMES["torchft"](work, alive))
     assert not math.isinf(TIMES["recycle"](work, np.roll(alive, 1)))
@@ -57,14 +57,14 @@ def test_who_cannot_go_on_never_ends() -> None:
 
 def test_times_are_known_by_all_that_they_depend_on() -> None:
     work, alive = job(PAPER, (1,))
-    periods = Periods(work)
+    periods = StepTimes(work)
     for name, time in TIMES.items():
         for lost in ((), (1,), (2,), (1, 2), (1, 7), (7,)):
             _, alive = job(PAPER, lost)
             assert periods.of(name, alive) == time(work, alive), (name, lost)
 
 
-def test_who_idles_is_not_missed() -> None:
+def test_the_failure_of_an_idle_worker_costs_nothing() -> None:
     work, alive = job(PAPER, (1,))
     assert np.flatnonzero(busy("torchft", work, alive)).tolist() == [6, 7, 8, 9, 10, 11]
     assert np.flatnonzero(busy("restart", work, alive)).tolist() == [0, 2, 3, 4, 5, 6]
