@@ -117,7 +117,7 @@ class Row:
     """One fault of one contender."""
 
     contender: str
-    blow: FaultKind
+    fault_kind: FaultKind
     workers: int
     repetition: int
     raw: str  # folder of its events, beside the table; empty when nothing was run
@@ -128,7 +128,7 @@ class Row:
 
     @property
     def case(self) -> str:
-        return case_name(self.blow, self.workers, self.millions)
+        return case_name(self.fault_kind, self.workers, self.millions)
 
     @property
     def name(self) -> str:
@@ -136,12 +136,12 @@ class Row:
 
     def cells(self) -> list[str]:
         """Return this fault's cells in the report's table, in the order of `HEADER`, without the link to its events."""
-        start = [self.contender, str(self.blow), str(self.workers), str(self.repetition)]
+        start = [self.contender, str(self.fault_kind), str(self.workers), str(self.repetition)]
         outcome = self.outcome
         if outcome is None:
             return [*start, "", "", "", "did not recover" if self.raw else "cannot", "", "", "", "", ""]
         texts = ["" if (seconds := getattr(outcome, metric)) is None else f"{seconds:.3f}" for metric in METRICS]
-        return [*start, str(outcome.struck_t), str(outcome.slot), str(outcome.recovered_t), *texts]
+        return [*start, str(outcome.injected_t), str(outcome.slot), str(outcome.recovered_t), *texts]
 
 
 def case_name(fault_kind: str, workers: int, millions: float = 0.0) -> str:
@@ -276,6 +276,7 @@ PAGE_WIDTH = 260  # characters in a line of mttr.html
 RECOVER_TIMEOUT_S = 120.0
 STEPS = 1_000_000
 SEED = 7
+STORED_KEYS = {"kind": "blow", "fault_kind": "blow", "injected_t": "struck_t"}  # where they differ from the fields
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -403,7 +404,14 @@ def _write(folder: Path, rows: Sequence[Row], growth: Growth) -> None:
     console = Console(record=True, file=io.StringIO(), width=PAGE_WIDTH)
     console.print(Markdown(text, hyperlinks=True))
     (folder / "mttr.html").write_text(console.export_html())
-    (folder / "rows.json").write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
+    (folder / "rows.json").write_text(
+        json.dumps([asdict(row, dict_factory=_with_stored_keys) for row in rows], indent=1) + "\n"
+    )
+
+
+def _with_stored_keys(fields: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+    """Return a dataclass's fields under the keys that `rows.json` and `fault.json` have for them."""
+    return {STORED_KEYS.get(name, name): value for name, value in fields}
 
 
 def _measure_case(
@@ -437,15 +445,18 @@ def _measure_case(
                     outcome = measure_recovery(job, workers, fault_kind, repetition, events_folder)
                 except BenchError as error:
                     why = str(error)
-            row = {
-                "contender": name,
-                "blow": fault_kind,
-                "workers": workers,
-                "repetition": repetition,
-                "millions": millions,
-            }
             events = "" if why_impossible else str(events_folder.relative_to(folder))
-            yield Row(**row, raw=events, outcome=outcome, why=why, limit_s=limit_s)
+            yield Row(
+                contender=name,
+                fault_kind=fault_kind,
+                workers=workers,
+                repetition=repetition,
+                millions=millions,
+                raw=events,
+                outcome=outcome,
+                why=why,
+                limit_s=limit_s,
+            )
 
 
 def measure_recovery(
@@ -486,7 +497,7 @@ def measure_recovery(
             return processes.wait(poll_cost, RECOVER_TIMEOUT_S, "recovery")
         finally:
             shutil.copytree(job.folder / EVENTS_FOLDER, events_folder)
-            (events_folder / "fault.json").write_text(json.dumps(asdict(fault)) + "\n")
+            (events_folder / "fault.json").write_text(json.dumps(asdict(fault, dict_factory=_with_stored_keys)) + "\n")
 
 
 def workload_config(path: str | None, workers: int = 4) -> Config:

@@ -144,10 +144,17 @@ def run(arguments: argparse.Namespace) -> Result:
         raise ConfigError("--contenders", name, "is not installed: pip install '.[bench]', or name the others")
     usual = IN_PARTS if arguments.parts else [name for name in USUAL if name not in absent]
     names = arguments.contenders or usual
-    size = {"workers": arguments.workers, "steps": arguments.steps}
     contenders = {name: contender(name, base, arguments.workers, in_parts=arguments.parts) for name in names}
     result = partial(_result, arguments, base, () if arguments.contenders else absent)
-    return result(time_round_robin(contenders, **size, repetitions=arguments.repetitions, make_result=result))
+    return result(
+        time_round_robin(
+            contenders,
+            workers=arguments.workers,
+            steps=arguments.steps,
+            repetitions=arguments.repetitions,
+            make_result=result,
+        )
+    )
 
 
 def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], measured: Measured) -> Result:

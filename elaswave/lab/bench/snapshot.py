@@ -64,8 +64,13 @@ def _measure(
         )
         for name, config in configs.items()
     }
-    size = {"workers": arguments.workers, "steps": arguments.steps, "repetitions": arguments.repetitions}
-    return time_round_robin(jobs, **size, make_result=make_result)
+    return time_round_robin(
+        jobs,
+        workers=arguments.workers,
+        steps=arguments.steps,
+        repetitions=arguments.repetitions,
+        make_result=make_result,
+    )
 
 
 def _by_size(arguments: argparse.Namespace, base: Config) -> Result:

@@ -47,7 +47,7 @@ KINDS_WITH_REPLACEMENT = (FaultKind.KILL, FaultKind.TWO)
 class InjectedFault:
     """A fault of the kind `blow`, injected at `t` in wall seconds. `pids` has the workers that it hit, by slot."""
 
-    blow: FaultKind
+    kind: FaultKind
     t: float
     pids: Mapping[int, int] = field(default_factory=dict)
 
@@ -87,7 +87,7 @@ class LoggedCommit:
 class RecoveryCost:
     """The time that one fault has cost. For a join, that is the longest pause between two commits of one worker."""
 
-    struck_t: float
+    injected_t: float
     slot: int  # the slowest survivor
     recovered_t: float  # when it committed the next step that began after the blow; of a restart, the next new one
     mttr_s: float  # from the blow to that; or the length of the pause
@@ -164,7 +164,7 @@ def recovery_cost(
     """Compute what a fault has cost, from the job's commits before and after it. Times are wall seconds.
 
     Args:
-        struck_t: when the fault was injected.
+        injected_t: when the fault was injected.
         survivors: the slots whose earlier steps tell how long a healthy step takes.
         recovered: the slowest survivor's first commit after the fault.
         back_t: when the last replacement or new worker first committed; None if none has.
@@ -183,7 +183,7 @@ def recovery_cost(
         return t - last_healthy.t - (step - last_healthy.step) * healthy_s
 
     return RecoveryCost(
-        struck_t=injected_t,
+        injected_t=injected_t,
         slot=recovered.slot,
         recovered_t=recovered.t,
         mttr_s=recovered.t - since_t,
@@ -368,9 +368,7 @@ class LoggedJob:
     """
 
     module = ""  # that runs the program, if it is another one than usual
-    kinds_with_replacement: tuple[FaultKind, ...] = (
-        KINDS_WITH_REPLACEMENT  # blows after which it is waited for those who take the places of the lost
-    )
+    kinds_with_replacement: tuple[FaultKind, ...] = KINDS_WITH_REPLACEMENT  # whose replacements are awaited
     warm_steps = HEALTHY_STEPS + 5  # before a fault
     fewest_warm_steps = 4  # where steps take seconds
 
@@ -422,14 +420,14 @@ class LoggedJob:
         if fault_kind is FaultKind.JOIN:
             started_t = time.time()
             self._add_worker(processes)
-            return InjectedFault(blow=fault_kind, t=started_t)
+            return InjectedFault(kind=fault_kind, t=started_t)
         if fault_kind in NODE_FAULTS:
-            return InjectedFault(blow=fault_kind, t=self._end_nodes(processes, fault_kind, pids), pids=pids)
+            return InjectedFault(kind=fault_kind, t=self._end_nodes(processes, fault_kind, pids), pids=pids)
         times = [
             processes.send(pid, signal.SIGSTOP if fault_kind is FaultKind.HANG else signal.SIGKILL)
             for pid in pids.values()
         ]
-        return InjectedFault(blow=fault_kind, t=times[0], pids=pids)
+        return InjectedFault(kind=fault_kind, t=times[0], pids=pids)
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
         raise NotImplementedError
@@ -461,13 +459,13 @@ class LoggedJob:
         """Return the fault's cost once the survivors have gone on and the expected replacements are back; else None."""
         commits = self.commits()
         survivors = self.survivors(fault)
-        if fault.blow is FaultKind.JOIN:
+        if fault.kind is FaultKind.JOIN:
             return join_cost(commits, fault.t, self._workers)
         recovered = first_commits_after(commits, fault.t, survivors)
         replacement_commits = [
             first_commit_of_replacement(commits, fault.t, slot, pid) for slot, pid in fault.pids.items()
         ]
-        if recovered is None or (fault.blow in self.kinds_with_replacement and None in replacement_commits):
+        if recovered is None or (fault.kind in self.kinds_with_replacement and None in replacement_commits):
             return None
         replaced_t = max((commit.t for commit in replacement_commits if commit is not None), default=None)
         return recovery_cost(commits, fault.t, survivors, recovered[-1], replaced_t)

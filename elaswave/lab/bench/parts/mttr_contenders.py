@@ -151,9 +151,9 @@ class RestartJob(LoggedJob):
         For a join, the cost is the longest pause that the new worker has caused.
         """
         commits = self.commits()
-        if fault.blow is FaultKind.JOIN:
+        if fault.kind is FaultKind.JOIN:
             return jobs.join_cost(commits, fault.t, self._workers)
-        is_replaced = fault.blow in self.kinds_with_replacement
+        is_replaced = fault.kind in self.kinds_with_replacement
         slots = list(range(self._workers if is_replaced else self._workers - len(fault.pids)))
         new_commits = jobs.first_new_commits(commits, fault.t, slots)
         if new_commits is None:

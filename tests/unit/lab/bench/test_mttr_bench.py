@@ -24,11 +24,11 @@ FOUND = {
 def measure_recovery(job, workers, fault_kind, repetition, raw):
     if raw.name not in FOUND:
         raise BenchError("recovery: torchrun ended\nmore <than> that")
-    struck_t, mttr_s = FOUND[raw.name]
+    injected_t, mttr_s = FOUND[raw.name]
     return RecoveryCost(
-        struck_t=struck_t,
+        injected_t=injected_t,
         slot=2,
-        recovered_t=struck_t + mttr_s,
+        recovered_t=injected_t + mttr_s,
         mttr_s=mttr_s,
         stall_s=mttr_s - 0.02,
         healthy_step_s=0.02,
@@ -45,8 +45,9 @@ def test_every_line_of_the_table_can_be_checked(bench, tmp_path):
     text, html = ((tmp_path / "mttr" / f"mttr.{kind}").read_text() for kind in ("md", "html"))
     lines = [line.split(" | ") for line in text.splitlines() if "raw/" in line]
     told = [[float(cells[place]) for place in (4, 6, 7)] for cells in lines if cells[4]]
-    assert {struck for struck, _, _ in told} == {1797512216.831894, 200.0, 300.0}, "as events have it"
-    assert all(recovered - struck == pytest.approx(mttr, abs=1e-3) for struck, recovered, mttr in told)
+    assert {injected for injected, _, _ in told} == {1797512216.831894, 200.0, 300.0}, "as events have it"
+    assert all(recovered - injected == pytest.approx(mttr, abs=1e-3) for injected, recovered, mttr in told)
+    assert {"blow", "struck_t"} <= {*re.findall(r"\w+", (tmp_path / "mttr/rows.json").read_text())}, "stored keys"
     assert "did not recover" in text
     assert "recovery: torchrun ended" in text
     assert "| elaswave | 2 of 2 | 0.200 |" in text

@@ -25,7 +25,7 @@ RATES = {"elaswave": 11.0, "elaswave with DVFS": 12.1, "recycle's policy": 8.0, 
 def measure_recovery(job, workers, fault_kind, repetition, raw):
     name, _, size = raw.name.partition(f"-kill-{workers}-")
     lost_s = LOST_S[name] * float(size.partition("M")[0]) / 100
-    times = {"struck_t": 1.0, "recovered_t": 2.0, "mttr_s": 1.0, "stall_s": 0.9, "healthy_step_s": 0.1, "back_s": 1.0}
+    times = {"injected_t": 1.0, "recovered_t": 2.0, "mttr_s": 1.0, "stall_s": 0.9, "healthy_step_s": 0.1, "back_s": 1.0}
     return RecoveryCost(slot=0, **times, lost_s=lost_s, phases_s={"detect": 0.25, "redo": 0.75})
 
 
