@@ -1,4 +1,4 @@
-"""Variational continual learning with binary weights: what is trained are the fields that each weight feels.
+"""Variational continual learning with binary weights: each weight is trained through a real number, its field.
 
 Paper: https://arxiv.org/abs/2212.02846. A weight w is +1 or -1, with probability exp(beta theta w) / (2 cosh(beta
 theta)); its mean is tanh(beta theta). A task's objective is the expected log-likelihood, and the distance of the
@@ -34,7 +34,7 @@ def divergence(field: Tensor, prior: Tensor, beta: float) -> Tensor:
 
 
 def divergence_slope(field: Tensor, prior: Tensor, beta: float) -> Tensor:
-    """Return the gradient of `divergence` by the field: beta^2 (theta - theta') (1 - tanh^2), elementwise."""
+    """Return the gradient of the KL `divergence` by the field: beta^2 (theta - theta') (1 - tanh^2), elementwise."""
     return beta**2 * (field - prior) * moments(field, beta)[1]
 
 
@@ -44,7 +44,7 @@ def log_cosh(x: Tensor) -> Tensor:
 
 
 def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tensor:
-    """Sample a binary layer's outputs, divided by the root of its number of inputs.
+    """Sample the outputs of a linear layer with random +1/-1 weights, divided by the root of its number of inputs.
 
     Sums over many binary weights are Gaussian, so each output takes one draw.
 
@@ -110,12 +110,13 @@ class FieldAdam(ByParameter):
         anneal_steps: int = 0,  # as in the model: steps over which the inverse temperature rises; 0: it is always 1
         weight_decay: float = 0.0,  # decoupled, times the learning rate
     ) -> None:
+        """Store Adam's options, and those of the KL penalty that keeps binary weights near their prior."""
         defaults = {"lr": lr, "beta1": beta1, "beta2": beta2, "eps": eps, "strength": strength}
         defaults |= {"task_ends": tuple(task_ends), "by_step": by_step, "anneal_steps": anneal_steps}
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
-        """Take an Adam step on one parameter, pulled towards its prior, and renew the prior each step or task."""
+        """Take an Adam step on the loss plus the KL penalty to the prior, and renew the prior each step or task."""
         exp_avg = state["exp_avg"]
         exp_avg_sq = state["exp_avg_sq"]
         prior = state["prior"]

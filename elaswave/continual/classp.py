@@ -1,11 +1,35 @@
-"""CLASSP: the more a weight has been updated, the less it moves. Its sums of gradients remember all tasks.
+"""CLASSP: an optimizer against catastrophic forgetting, which needs no task boundaries and no old samples.
 
-Algorithm 1 of https://arxiv.org/abs/2405.09637, whose sum, unlike equation 1, includes the current gradient:
+Training on a new task overwrites the weights that earlier tasks rely on. CLASSP keeps one sum A of past gradients for
+each weight w. A weight with a large sum has mattered, so it takes small steps. A weight with a small gradient g is not
+updated, so it stays free for later tasks. The rule is algorithm 1 of https://arxiv.org/abs/2405.09637, whose sum,
+unlike that of equation 1, includes the current gradient:
 
-    if g^2 > threshold:   A += |g|^p;   w -= lr * g / (eps + A)^(1/p)
+    if g^2 > threshold:
+        A += |g|^p
+        w -= lr * g / (eps + A)^(1/p)
 
 The code published with the paper computes something else: thresholds below 1 have no effect there, and p only changes
 the root. Useful thresholds are therefore small here (1e-8 to 1e-5 for losses averaged over a batch).
+
+In this example, the first weight's second step is half as long as its first, and the other weight never moves:
+
+    >>> import torch
+    >>> from elaswave.continual.classp import CLASSP
+    >>> weights = torch.zeros(2)
+    >>> optimizer = CLASSP([weights], lr=0.1, threshold=1e-6)
+    >>> for _ in range(2):
+    ...     weights.grad = torch.tensor([1.0, 1e-4])
+    ...     optimizer.step()
+    ...     print(weights)
+    tensor([-0.1000,  0.0000])
+    tensor([-0.1500,  0.0000])
+
+The rule is elementwise, and the sums are ordinary optimizer state. So a job shards, snapshots and restores them as it
+does Adam's moments.
+
+Read next: `CLASSP.update` has the rule, and the base class `ByParameter` has the loop over the parameters.
+`examples/tasks.py` is a complete script, and `ewc.py` has the method for tasks with known boundaries.
 """
 
 from collections.abc import Iterable
@@ -45,6 +69,7 @@ class CLASSP(ByParameter):
         later_threshold: float | None = None,  # the threshold after these steps; None: no change
         weight_decay: float = 0.0,  # times the weight, added to the gradient before all else, as AdaGrad does
     ) -> None:
+        """Store the options of the update rule as the defaults of all parameter groups."""
         defaults = {"lr": lr, "threshold": threshold, "eps": eps, "power": power, "apply_decay": apply_decay}
         defaults |= {"first_task_steps": first_task_steps, "later_threshold": later_threshold}
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
@@ -61,9 +86,8 @@ class CLASSP(ByParameter):
             gradient = gradient.add(weight, alpha=group["weight_decay"])
         later_threshold = group["later_threshold"]
         if threshold := group["threshold"] if is_first_task or later_threshold is None else later_threshold:
-            above_threshold = (
-                (gradient.square() - threshold).sign().clamp(min=0.0)
-            )  # a mask of 0 and 1; a NaN gradient stays NaN
+            # A mask of 0 and 1; a NaN gradient stays NaN.
+            above_threshold = (gradient.square() - threshold).sign().clamp(min=0.0)
             gradient = gradient * above_threshold
         if power == 2:
             grad_sum.addcmul_(gradient, gradient)

@@ -1,8 +1,34 @@
-"""Elastic weight consolidation: springs that hold each weight where earlier tasks want it, as stiff as it matters.
+"""Elastic weight consolidation (EWC): a penalty on changing the weights that earlier tasks rely on.
 
-Papers: https://arxiv.org/abs/1612.00796 (a spring per task); https://arxiv.org/abs/1712.03847 and
-https://arxiv.org/abs/1805.06370 (online: one spring). The penalty is strength / 2 * sum of importance * (w - anchor)^2.
-Springs of several tasks at one weight are one spring: importances add up, and its anchor is their weighted mean.
+Training on a new task overwrites what a model has learned. When a task ends, EWC stores two numbers for each weight w.
+The anchor is the weight's value. The importance is the mean of its squared gradients over the task's samples, which is
+the diagonal of the Fisher information. Later tasks add this to their loss (https://arxiv.org/abs/1612.00796):
+
+    strength / 2 * sum of importance * (w - anchor)^2
+
+The paper has one such term for each task. Here they are merged into one term with the same gradient: the importances
+add up, and the anchor is the mean of the anchors, weighted by importance. With `online`, the anchor is instead the
+weight after the last task (https://arxiv.org/abs/1712.03847 and https://arxiv.org/abs/1805.06370).
+
+In this example, the old task depends on the first weight alone, so only a change of that weight is penalized:
+
+    >>> import torch
+    >>> from elaswave.continual.ewc import EWC, mean_squares
+    >>> weights = {"w": torch.zeros(2, requires_grad=True)}
+    >>> old_losses = [2 * weights["w"][0]]  # one for each sample
+    >>> ewc = EWC(strength=10)
+    >>> ewc.consolidate(mean_squares(weights, old_losses), weights)
+    >>> ewc.penalty({"w": torch.tensor([1.0, 0.0])}), ewc.penalty({"w": torch.tensor([0.0, 1.0])})
+    (tensor(20.), tensor(0.))
+
+There are three forms:
+
+- `ElasticWeights` works beside any optimizer of a job, also with a sharded model. Its docstring shows a training loop.
+- `ElasticSGD` is SGD with the penalty built in, for pipelines. The ends of its tasks are known beforehand.
+- `EWC` works on plain tensors, without a job.
+
+Read next: `fisher.py` measures the importances in a job, `ewc_trainer.py` adds the penalty under the Trainer of
+transformers, and `lora.py` has the penalty for LoRA adapters.
 """
 
 from abc import abstractmethod
@@ -27,7 +53,7 @@ def merge_terms(earlier: PenaltyTerm | None, added: Tensor, weight: Tensor, *, o
     importance = earlier_importance + added
     if online:
         return importance, weight.clone()
-    new_share = torch.where(importance > 0, added / importance, 0.5)  # of the new spring
+    new_share = torch.where(importance > 0, added / importance, 0.5)  # of the new term
     return importance, anchor + new_share * (weight - anchor)
 
 
@@ -77,7 +103,7 @@ class ElasticWeights(Penalty):
 
         The anchor is the value that the penalty pulls the parameter to.
 
-        Weights don't change during a measurement, so the springs of its steps merge into that of the whole task.
+        Weights don't change during a measurement, so the penalty terms of its steps merge into that of the whole task.
         """
         earlier = (local(self.importances[name]), local(self.anchors[name])) if name in self.anchors else None
         importance, anchor = merge_terms(earlier, added, local(parameter).to(added.dtype), online=self._online)
@@ -85,7 +111,7 @@ class ElasticWeights(Penalty):
         self.anchors[name] = placed_like(anchor, parameter)
 
     def _offsets_from_anchors(self) -> Iterator[tuple[nn.Parameter, Tensor, Tensor]]:
-        """Yield each held parameter, with the importance of its local shard and that shard's offset from the anchor."""
+        """Yield each penalized parameter, with its local shard's importance and offset from the anchor."""
         for name, parameter in self.parameters().items() if self.anchors else ():
             yield parameter, local(self.importances[name]), local(parameter) - local(self.anchors[name])
 
@@ -137,7 +163,7 @@ class EWC:
     def penalty(self, weights: Mapping[str, Tensor]) -> Tensor:
         """Return the penalty strength / 2 * sum of importance * (w - anchor)^2, as a scalar.
 
-        It omits the constant from springs of several tasks that pull against each other, which moves no weight.
+        It omits the constant that arises when the terms of several tasks are merged, which has no gradient.
         """
         penalties = [
             (importance * (weights[name] - anchor).square()).sum() for name, (importance, anchor) in self.terms.items()
@@ -285,6 +311,7 @@ class ElasticSGD(ByParameter):
         per_sample: bool = False,
         weight_decay: float = 0.0,  # times the weight, added to the gradient; doesn't count for the importance
     ) -> None:
+        """Store the options of SGD and of its EWC penalty as the defaults of all parameter groups."""
         defaults = {"lr": lr, "strength": strength, "task_ends": tuple(task_ends), "fisher_steps": fisher_steps}
         defaults |= {"online": online, "per_sample": per_sample, "weight_decay": weight_decay}
         super().__init__(params, defaults)
@@ -301,7 +328,7 @@ class ElasticSGD(ByParameter):
         return lambda step: fisher_steps_so_far(step, options["task_ends"], options["fisher_steps"]) > 0
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
-        """Take an SGD step on one parameter with the penalty's pull, and estimate its importance as a task ends.
+        """Take an SGD step on one parameter with the EWC penalty, and estimate its importance as a task ends.
 
         A task's last `fisher_steps` steps sum squared gradients, and with `per_sample` leave the weight unchanged. The
         very last one adds their mean to the importance, and moves the anchor.
@@ -326,9 +353,8 @@ class ElasticSGD(ByParameter):
         if group["online"]:
             state["anchor"].copy_(weight)
         else:
-            new_share = torch.where(
-                state["importance"] > 0, added / state["importance"], 1.0
-            )  # of the task in all so far
+            # This task's share of the importance so far.
+            new_share = torch.where(state["importance"] > 0, added / state["importance"], 1.0)
             state["anchor"].addcmul_(new_share, weight - state["anchor"])
 
 

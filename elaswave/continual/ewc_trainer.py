@@ -52,7 +52,7 @@ _storing_optimizers = WeakKeyDictionary[Penalty, ref[torch.optim.Optimizer]]()
 
 
 def _store_in_optimizer(optimizer: Any, ewc: Penalty) -> None:
-    """Make the importances part of this optimizer's state, so that snapshots and checkpoints include them.
+    """Make the EWC importances part of this optimizer's state, so that snapshots and checkpoints include them.
 
     An optimizer that had them before stops saving them. The optimizer's methods are wrapped, because some optimizers
     load their state without calling torch's hooks.
@@ -96,6 +96,7 @@ class _TrainerWithImportances(Trainer):
     job: Any
 
     def __init__(self, *args: Any, ewc: Penalty, **kwargs: Any) -> None:
+        """Set up the Trainer with `ewc`, and hook into the optimizer's step and the end of the training."""
         super().__init__(*args, **kwargs)
         self.ewc = ewc
         self._given_job = kwargs.get("job")
@@ -120,7 +121,7 @@ class _TrainerWithImportances(Trainer):
         return optimizer
 
     def _gather_if_unsharded_next(self) -> None:
-        """Gather the unsharded importances at the end of a training, if their shards won't outlive it.
+        """Gather the unsharded EWC importances at the end of a training, if their shards won't outlive it.
 
         With ZeRO-1 and 2, a job of the Trainer's own ends with the training, and its shards with it.
         """
@@ -210,9 +211,8 @@ class _FisherTrainer(_TrainerWithImportances):
         model.eval()
         samples = inputs["samples"]
         loss_sum = torch.zeros((), device=self.args.device)
-        restore_attributes = mark_attributes(
-            self._trainer
-        )  # `compute_loss` may count tokens or collect metrics, as TRL's does
+        # `compute_loss` may count tokens or collect metrics, as TRL's does.
+        restore_attributes = mark_attributes(self._trainer)
         for index in range(self.args.per_device_train_batch_size):
             with self.compute_loss_context_manager():
                 loss: Any = self._trainer.compute_loss(model, self._prepare_inputs(samples[index % len(samples)]))

@@ -44,6 +44,7 @@ class Fisher:
     """
 
     def __init__(self, model: nn.Module, names: Iterable[str] | None = None) -> None:
+        """Choose the parameters whose Fisher information is measured: those in `names`, or else the trained ones."""
         parameters = dict(model.named_parameters())
         measured_names = [name for name in parameters if parameters[name].requires_grad] if names is None else [*names]
         if not measured_names:
@@ -79,7 +80,7 @@ class Fisher:
         self.importances = self._placed(state["importances"])
 
     def _placed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return loaded tensors placed like their parameters. Raises ConfigError if names or shapes don't match."""
+        """Return loaded tensors sharded like their parameters. Raises ConfigError if names or shapes don't match."""
         parameters = self.parameters()
         if tensors and (differing := sorted(tensors.keys() ^ parameters.keys())):
             why = "is measured either here or in the state that is loaded; use the same model and names"
@@ -128,7 +129,7 @@ class Fisher:
                 self.absorb(job, len(step.batches) / num_samples)
 
     def _keep_in(self, job: Job) -> None:
-        """Have the job keep the importances, and sum the gradients of all measured parameters.
+        """Register the importances as state of the job, and have it reduce the gradients of all measured parameters.
 
         A job sums only the gradients of its optimizers' parameters, so the others get an optimizer that never steps.
         """
@@ -197,6 +198,7 @@ class Penalty(Fisher, ABC):
     """
 
     def __init__(self, model: nn.Module, strength: float, names: Iterable[str] | None) -> None:
+        """Check and store the penalty's strength. There are no importances or anchors before the first measurement."""
         if not 0 <= strength < math.inf:
             raise ConfigError(f"{type(self).__name__}.strength", strength, "must be a finite number, at least 0")
         super().__init__(model, names)

@@ -90,7 +90,7 @@ class EpisodicMemory:
 
 
 def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:
-    """Return how much of each earlier task's gradient to add to a step's gradient, so that it harms no earlier task.
+    """Return how much of each earlier task's gradient to add to a step's gradient, so that no earlier loss rises.
 
     With the step's gradient g and the earlier gradients G, that is the (tasks,) v >= margin that minimises |g + G'v|.
     `gram` is G G', and `products` is G g.

@@ -72,7 +72,7 @@ def clip_pixels(images: Tensor, size: int = 224) -> Tensor:
     return (resized - mean) / deviation
 
 
-# -- the first stage: what the words say -------------------------------------------------------------------------
+# -- the first stage: text embeddings ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +81,7 @@ class Wording:
 
     before: Tensor  # (width,) embedding of what images are
     changes: Tensor  # (variations + 1, width) from there to what they are to be, and to its variations
-    loss: float  # what the variations came to, without the part that keeps them apart
+    loss: float  # the final loss of the variations, without its diversity term
 
 
 def semantic_variations(
@@ -177,6 +177,7 @@ def moment_loss(images: Tensor, texts: Tensor, covariance: float, *, centred: bo
 
 
 def _second_moment(rows: Tensor, centred: bool) -> Tensor:
+    """Return the covariance matrix of the rows; without `centred`, the plain sum of their outer products."""
     if not centred:
         return rows.T @ rows
     rows = rows - rows.mean(0)
@@ -221,7 +222,7 @@ class Objective:
     moments: bool = True  # without, each change alone counts, to which the paper compares
     centred: bool = True
     covariance: float = 60.0
-    elastic: float = 3e3  # weight of the springs to the source's weights
+    elastic: float = 3e3  # weight of the EWC penalty on changes of the source's weights
     relation: float = 3.0
     reach: float = 0.57  # see `reach_loss`; 0: none
     noise: float = 0.5  # deviation, on the images whose reach counts: without it, faint patterns fool the encoder
@@ -240,7 +241,7 @@ def trainable_copy(source: nn.Module, generator: torch.Generator | None = None) 
 
 
 class Restyling:
-    """The loss of an adapted generator: directional moments, relations, and springs to its source's weights.
+    """The loss of an adapted generator: directional moments, relations, and an EWC penalty.
 
     Args:
         source: the generator as it was, from latents to images. Freeze what is not to be adapted, such as a mapping
@@ -253,7 +254,7 @@ class Restyling:
         generator: a random generator on the CPU, which draws the objective's noise.
 
     Raises:
-        ConfigError: the objective has springs, but there are no latents or no weights for them.
+        ConfigError: the objective has an EWC penalty, but there are no latents or no weights for it.
     """
 
     def __init__(

@@ -89,6 +89,7 @@ class ElasticAdapters(Penalty):
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Tensor]]) -> None:
+        """Load the importances, and the anchors of the LoRA factors, sharded like these factors."""
         super().load_state_dict(state)
         factors = self._factors()
         anchors = {name: placed_like(anchor, factors[name]) for name, anchor in state["anchors"].items()}
@@ -151,7 +152,7 @@ class ElasticAdapters(Penalty):
 
 
 def _add_gradient(parameter: nn.Parameter, unsharded_gradient: Tensor) -> None:
-    """Add the unsharded gradient `unsharded_gradient` to a trained parameter's `.grad`, or its share to the local shard."""
+    """Add an unsharded gradient to a trained parameter's `.grad`, or the matching part to its local shard."""
     if not parameter.requires_grad:
         return
     added = placed_like(unsharded_gradient.to(parameter.dtype), parameter)
@@ -164,7 +165,7 @@ def _add_gradient(parameter: nn.Parameter, unsharded_gradient: Tensor) -> None:
 def _find_adapters(model: nn.Module) -> dict[str, _Adapter]:
     """Return the model's active LoRA adapters by the path of their layers.
 
-    Raises ConfigError if there is none, or if the penalty can't hold one of them.
+    Raises ConfigError if there is none, or if the EWC penalty doesn't support one of them.
     """
     weight_names = {id(parameter): name for name, parameter in model.named_parameters()}
     adapters = {}
@@ -185,7 +186,7 @@ def _find_adapters(model: nn.Module) -> dict[str, _Adapter]:
 
 
 def _why_unsupported(layer: Any, active: list[str]) -> str | None:
-    """Return why the penalty can't hold this layer's active adapter, or None if it can."""
+    """Return why the EWC penalty doesn't support this LoRA layer's active adapter, or None if it does."""
     base = layer.get_base_layer()
     weight: Any = getattr(base, "weight", None)
     if len(layer.active_adapters) > 1:

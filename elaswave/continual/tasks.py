@@ -25,7 +25,7 @@ from elaswave.base.plugins import import_optional
 
 SYMBOLS = " abcdefghijklmnopqrstuvwxyz0#()._"
 """The alphabet of the texts. Letters become lower case, digits 0, and any run of other characters a single space."""
-CONTEXT = 6  # characters from which the next one is to be told
+CONTEXT = 6  # characters from which the next one is predicted
 DOMAINS = {"prose": ("*.py",), "code": ("*.py",), "tables": ("encodings/cp*.py", "encodings/iso8859*.py")}
 """Patterns for the files of each text domain in the standard library."""
 _CHARACTERS = 100_000
@@ -180,6 +180,7 @@ def _digits(seed: int) -> Task:
 
 
 def _split(x: np.ndarray, y: np.ndarray, seed: int) -> Task:
+    """Split samples into a task's training and test set, with the same share of each class in both."""
     split = scikit_learn("model_selection").train_test_split
     train_x, test_x, train_y, test_y = split(x, y, test_size=TEST_SAMPLES, random_state=seed, stratify=y)
     return Task(

@@ -32,6 +32,7 @@ class Patches(nn.Module):
     """The Mixer's first layer, which cuts an image into square patches and embeds each patch."""
 
     def __init__(self, config: Model) -> None:
+        """Create the linear embedding of an image's square patches, and its dropout."""
         super().__init__()
         self.patch = config.patch
         self.side = math.isqrt(config.sequence_length)
@@ -52,6 +53,7 @@ class Mixing(nn.Module):
     """A Mixer block: an MLP across the patches, then an MLP across the channels, each with a residual connection."""
 
     def __init__(self, config: Model, layer: int) -> None:
+        """Create an MLP-Mixer block: a norm, an MLP and a dropout across the patches, and the same across channels."""
         super().__init__()
         self.norm_1 = nn.LayerNorm(config.width)
         self.norm_2 = nn.LayerNorm(config.width)
@@ -208,6 +210,7 @@ class Digits:
     repeatable = True
 
     def __init__(self, config: Config) -> None:
+        """Load scikit-learn's digit images, with their grey values scaled to the model's vocabulary."""
         check_model(config.model)
         package = find_spec("sklearn")
         if package is None or package.origin is None:
@@ -244,6 +247,7 @@ class PermutedDigits(Digits):
     """The digits, with their pixels in another order for each `number`."""
 
     def __init__(self, config: Config, number: int = 0) -> None:
+        """Load the digits, and permute their pixels in an order that follows from the seed and the task's `number`."""
         super().__init__(config)
         key = mix(mix(config.training.seed) ^ number)
         order = [permute(pixel, PIXELS, key) for pixel in range(PIXELS)]
@@ -254,6 +258,7 @@ class Clusters(Digits):
     """A data set of random points in ten clusters, shaped like the digit images. Each `number` has other clusters."""
 
     def __init__(self, config: Config, number: int = 0) -> None:
+        """Draw the points of task `number`, and store each as grey values followed by the number of its cluster."""
         check_model(config.model)
         points, classes = clusters(mix(mix(config.training.seed) ^ number) % 2**32)
         grey = np.rint(points * (config.model.vocabulary - 1)).astype(np.int64)
@@ -269,6 +274,7 @@ class _MnistTask(Digits):
     pixel_map: ClassVar[mnist.PixelMap]
 
     def __init__(self, config: Config, number: int = 0) -> None:
+        """Load the permuted or rotated MNIST images of task `number`, each row with its digit at the end."""
         check_model(config.model, mnist.PIXELS)
         if config.model.vocabulary != mnist.WHITE + 1:
             raise ConfigError("model.vocabulary", config.model.vocabulary, f"MNIST has {mnist.WHITE + 1} grey values")

@@ -69,7 +69,7 @@ def assemble_plan(
 def tasks_through(
     pipelines: Sequence[Pipeline], pipeline_by_micro_batch: Sequence[int], num_layers: int
 ) -> tuple[Task, ...]:
-    """Return the tasks of a step in which micro-batch i goes through pipeline number `of_micro_batch[i]`."""
+    """Return which worker computes which layers of each micro-batch, given the pipeline that each goes through."""
     legs = [
         tuple(Leg(member=m, start=a, stop=b) for m, (a, b) in zip(members, pairwise(bounds), strict=True))
         for members, bounds in pipelines
@@ -216,8 +216,8 @@ def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[in
 def _instantiations(survivors: list[int], workers: int, templates: Container[int]) -> list[list[int]]:
     """Return Oobleck's choices of pipeline sizes after failures, each a list with the workers of every pipeline.
 
-    `survivors` has the survivors of each pipeline, and `templates` the sizes that the model fits into. Pipelines keep their
-    survivors, or share all `workers` evenly; if neither fits, they are merged into fewer pipelines.
+    `survivors` has the survivors of each pipeline, and `templates` the sizes that the model fits into. Pipelines keep
+    their survivors, or share all `workers` evenly; if neither fits, they are merged into fewer pipelines.
     """
     for pipelines in range(len(survivors), 0, -1):
         sizes = (

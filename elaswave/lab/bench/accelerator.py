@@ -92,6 +92,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Run the chosen checks on this machine's accelerators, and write their figures to `--out` if it is given."""
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         checks = Checks(Path(folder), arguments.workers)
         PROGRESS.partial_result = lambda: checks.result
@@ -144,6 +145,7 @@ class Checks:
             self._record_check(f"{part}: ends well", False, str(error).strip().rpartition("\n")[2])
 
     def _check(self, part: str) -> None:
+        """Run one part of the benchmark, by its name in `PARTS`."""
         if part in JOBS:
             self._run_job_with_kills(part)
         elif part in STRESS_FAULTS:
@@ -197,7 +199,7 @@ class Checks:
                 self._record_check(name, has_passed)
 
     def _run_check(self, *args: str) -> dict[str, Any]:
-        """Run `accelerator_parts` with these arguments in a new process, and return the JSON that it prints."""
+        """Run `accelerator_checks` with these arguments in a new process, and return the JSON that it prints."""
         return json.loads(self._run_python(["-m", MODULE, *args]).splitlines()[-1])
 
     def _run_python(self, args: Sequence[str], cwd: Path | None = None, **environment: str) -> str:
@@ -249,7 +251,7 @@ class Checks:
             self._record_check(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
 
     def _run_stress_job(self, kind: str) -> None:
-        """Train a job in which a worker is killed inside backward or sleeps long, as `STRESS_FAULTS` lists for this kind.
+        """Train a job in which a worker is killed inside backward or sleeps long; see `STRESS_FAULTS`.
 
         Check that the job goes on, loses no other worker, and is bitwise equal to one worker's run.
         """
@@ -331,7 +333,7 @@ class Checks:
         return self._references[kind]
 
     def _train(self, kind: str, workers: int, kills: Sequence[int], backend: Collectives) -> tuple[History, str]:
-        """Run a job of `accelerator_parts`, and return its history and its output.
+        """Run a job of `accelerator_checks`, and return its history and its output.
 
         Rank 1 is killed in each of the steps `kills`. `backend` is the collective backend.
         """

@@ -125,13 +125,13 @@ def run(arguments: argparse.Namespace) -> Result:
     return result
 
 
-# Collectives and messages of this communicator beside gloo's: four ranks, the same tensors, in turns. gloo is warm and
+# Collectives and messages of this communicator against gloo's: four ranks, the same tensors, in turns. gloo is warm and
 # called through torch.distributed, as by a training script. P2P is a ping-pong, counted one way.
 
 RANKS = 4
 SIZES = {"4 KiB": 4 << 10, "1 MiB": 1 << 20, "64 MiB": 64 << 20}
 CALLS = {"4 KiB": 50, "1 MiB": 10, "64 MiB": 1}
-"""Calls per timed lap, so that a lap is long beside the clock and the wake-up of the ranks."""
+"""Calls that are timed together, so that the clock's resolution and the wake-up of the ranks hardly matter."""
 OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "P2P")
 GLOO = "gloo"
 IN_PLACE = "in place"
@@ -180,7 +180,7 @@ def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[st
 def _time_collectives(
     process: ForkedRank, environment: Mapping[str, str], repetitions: int
 ) -> dict[str, list[list[float]]]:
-    """Time every operation, size and contender on one rank; each lap is [wall seconds, CPU seconds] of one call."""
+    """Time every collective, size and backend on one rank; each timing is [wall seconds, CPU seconds] of one call."""
     torch.set_num_threads(1)
     os.environ.update(environment)
     connect(process.rank, process.size)
@@ -220,7 +220,8 @@ def _time_collectives(
 def _operation_call(group: Any, operation: str, full_tensor: torch.Tensor, shard: torch.Tensor, rank: int) -> Call:
     """Return a function that runs `operation` once in the group, for timing.
 
-    `full_tensor` is the full tensor and `shard` one rank's share. P2P is a ping-pong of ranks 0 and 1; the others do nothing.
+    `full_tensor` and `shard`, one rank's share of it, are the buffers. P2P is a ping-pong of ranks 0 and 1; the others
+    do nothing.
     """
     if operation == "P2P":
         transfers = {0: (group.send, group.recv), 1: (group.recv, group.send)}.get(rank, ())
@@ -233,7 +234,7 @@ def _operation_call(group: Any, operation: str, full_tensor: torch.Tensor, shard
 
 
 # How soon a blocked survivor is freed when a rank dies that it does not even talk to. The victim holds 1 GiB, as the
-# kernel frees its memory before it closes its sockets; what these or a pidfd would have told is measured, too.
+# kernel frees its memory before it closes its sockets; what these or a pidfd would have shown is measured, too.
 
 SURVIVORS = 3
 VICTIM_BYTES = 1 << 30
@@ -260,7 +261,7 @@ def measure_freed(repetitions: int) -> dict[str, dict[str, list[float]]]:
 
 
 def _run_rank(environment: Mapping[str, str], process: ForkedRank) -> dict[str, float]:
-    """Play one forked rank of `measure_freed`: a blocked survivor, or, as the last rank, the victim's killer."""
+    """Run one forked rank of `measure_freed`: a blocked survivor, or, as the last rank, the victim's killer."""
     os.environ.update(environment)
     torch.set_num_threads(1)
     return _run_survivor(process) if process.rank < SURVIVORS else _run_killer(process)
@@ -286,7 +287,7 @@ class MinimalMember:
             self.mesh.interrupt(view.epoch)
 
     def apply_view(self, view: View) -> None:
-        """Edit the mesh to the view's members, and run one all-reduce to show that they can communicate."""
+        """Reconfigure the communicator for the members of `view`, and check it with one all-reduce."""
         self.applied = view
         addresses = {member.worker_id: member.address for member in view.members}
         self.mesh.edit(view.epoch, addresses, {"world": GroupSpec(view.worker_ids())})
@@ -294,7 +295,7 @@ class MinimalMember:
 
 
 def _run_survivor(process: ForkedRank) -> dict[str, float]:
-    """Block on a silent peer until the victim dies, and return the times at which this rank was freed and recovered."""
+    """Block in a receive until another worker is killed; return when this rank was unblocked, and had recovered."""
     worker = MinimalMember()
     group = worker.mesh.group("world")
     worker_ids = process.all_gather(worker.client.worker_id)

@@ -64,6 +64,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Run jobs with injected faults and with silent data corruption, and compare them with runs without faults."""
     if arguments.pretrained:
         return deviation_pretrained.measure(arguments.pretrained)
     if importlib.util.find_spec("sklearn") is None:
@@ -90,8 +91,8 @@ def _result(
 ) -> Result:
     """Build the bench's result, with counts of faults and mismatches in all and by grid, and the targets.
 
-    `case_results` has the runs with faults, `other_systems` the loss deviations of other systems, and `findings` the measurements
-    with faulty processors.
+    `case_results` has the runs with faults, `other_systems` the loss deviations of other systems, and `findings` the
+    measurements with faulty processors.
     """
 
     def figures(runs: Sequence[CaseResult]) -> dict[str, list[int]]:
@@ -158,7 +159,7 @@ def campaign(folder: Path, arguments: argparse.Namespace, case_results: list[Cas
 def measure_silent_corruption(
     folder: Path, arguments: argparse.Namespace, findings: silent_corruption.Findings
 ) -> None:
-    """Measure the detection of wrong results, its false alarms and its cost, and add them to `findings`."""
+    """Measure the detection of silent data corruption, its false alarms and its overhead, into `findings`."""
     with closing(Starter()) as starter:
         silent_corruption.inject_faults(starter, folder, arguments.wrong, arguments.seed, findings)
         if arguments.healthy_steps:
@@ -168,6 +169,7 @@ def measure_silent_corruption(
 
 
 def summary_line(run: CaseResult) -> str:
+    """Describe one run in a line: its seed, its numbers of faults, and whether it matched the reference run."""
     kills, hangs, in_recovery, leaves, joins, swaps, _ = (run.counts[name] for name in COUNTS)
     return (
         f"seed {run.case.seed} ({run.case}): {kills} kills, {hangs} hangs, {in_recovery} of them in recoveries, "

@@ -270,7 +270,10 @@ def _run_single_threaded(make: Make, arguments: argparse.Namespace) -> Experimen
 
 
 def stream_experiment(name: str, stream: Stream, seeds: Sequence[int], draws: int) -> Experiment:
-    """Train all perceptron contenders on a stream, after tuning them if `draws` is set; return figures and targets."""
+    """Train a perceptron with each optimizer on a sequence of tasks, and return their accuracies and targets.
+
+    With `draws`, so many random settings of each optimizer are tried first.
+    """
     settings = dict(perceptrons.KNOWN[name])
     if draws:
         settings = {

@@ -34,7 +34,7 @@ WORKERS = 3
 STEPS = 24
 WARM_STEPS = 4  # the first steps make room for what later ones use again
 MANY_STEPS = 300
-STEPS_APART = 30  # between two losses of a worker in the jobs whose events are read
+STEPS_APART = 30  # between two kills of a worker in the jobs whose events are read
 TEXT_BYTES = 4 << 20
 COMMANDS = {"report": ("report",), "check": ("check", "--live"), "top": ("top", "--once")}
 TIMEOUT_S = 600.0
@@ -229,14 +229,13 @@ def _measure_sizes(starter: Starter, folder: Path) -> Iterator[tuple[str, Mappin
         oldest = max(read_meters(run_folder), key=len)
         yield f"{prefix}a run, by steps and losses", {"cpu_s": oldest[-1]["cpu_s"] - oldest[0]["cpu_s"]}
         for command, args in COMMANDS.items():
-            used_s = max(
-                0.0, _command_cpu_s([*args, str(run_folder)]) - _command_cpu_s([args[0], "--help"])
-            )  # without what starting takes
+            # The time that the command takes to start is subtracted.
+            used_s = max(0.0, _command_cpu_s([*args, str(run_folder)]) - _command_cpu_s([args[0], "--help"]))
             yield f"{prefix}elaswave {command}, by steps and losses", {"cpu_s": used_s}
 
 
 def _train(starter: Starter, folder: Path, changes: Settings, kill_steps: Sequence[int]) -> None:
-    """Run a job with `changes` to the base settings, and kill a worker in each of the steps `kill_steps`."""
+    """Run a job with `changes` to the base settings, and kill a worker in each of the `kill_steps`."""
     values = {section: {**BASE.get(section, {}), **changes.get(section, {})} for section in {*BASE, *changes}}
     faults = scenario_toml([Kill(ranks=(1,), step=step, phase="backward") for step in kill_steps])
     PROGRESS.report(folder.name.replace("-", " "))

@@ -1,6 +1,6 @@
 """Measures the stall when a layer moves to another stage: blocking or not, with contiguous or interleaved ZeRO.
 
-No worker fails: between two steps all members are told other costs of the layers, so that the planner shifts the
+No worker fails: between two steps all members get other costs of the layers, so that the planner shifts the
 boundary between two stages by one layer, and later back. Workers outnumber cores, so each layer sleeps for most of its
 fixed time.
 """
@@ -75,7 +75,7 @@ NOTES = (
     "optimizer state is master weights and moments",
 )
 
-Move = dict[str, Any]  # what one worker tells of a move
+Move = dict[str, Any]  # one worker's record of a move
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -135,6 +135,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def prepare_arguments(arguments: argparse.Namespace) -> None:
+    """Raise ConfigError unless the workers, layers and widths allow a layer to move between two equal stages."""
     for name, why in (("workers", "state is cut in a stage"), ("layers", "one moves, one stays")):
         value = getattr(arguments, name)
         if value < 2 * STAGES or value % STAGES:
@@ -223,6 +224,7 @@ def targets_of(ratios: dict[str, Spread], data_parallel: int) -> list[Target]:
 
 
 def config_of(arguments: argparse.Namespace, layout: ZeroLayout, *, background: bool = True) -> Config:
+    """Return the config of an endless two-stage pipeline with this ZeRO layout, whose layer costs are given."""
     return from_mapping(
         {
             "training": {
@@ -286,7 +288,7 @@ class _Training:
             self.first_forward.setdefault(step, time.monotonic())
 
     def step(self) -> float:
-        """Compute a step; returns when it was committed, monotonic seconds."""
+        """Train one step, record its digest, and return the monotonic seconds at which it was committed."""
         next(self._attempts)
         committed = time.monotonic()
         self.digests[self.job.step] = f"{combine(self.engine.shards.digests[self.job.step]):016x}"
@@ -300,8 +302,8 @@ class _Training:
     def _move(self, last_commit_s: float, *, shifted: bool) -> Move:
         """Move a layer by changing the layers' costs, train a few steps, and return times and bytes received.
 
-        `last_commit_s` is the time of the last commit. With `shifted` the second stage gains a layer; without, it gives that
-        back.
+        `last_commit_s` is the time of the last commit. With `shifted` the second stage gains a layer; without, it gives
+        that back.
         """
         engine = self.engine
         stage = self.model.stage

@@ -383,7 +383,7 @@ def _ratios(numerators: Sequence[Row], denominators: Sequence[Row], metric: str)
 
 
 def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iterator[Target]:
-    """Yield the targets for large models: the time that our engines may lose, beside torchft's and in steps."""
+    """Yield the targets for large models: the time that a kill may cost us, relative to torchft and to a step."""
     rival = figures(contenders.get(TORCHFT_TUNED, ())).get("lost_s")
     for name, rows in contenders.items():
         metrics = figures(rows)
@@ -462,9 +462,9 @@ def _measure_case(
 def measure_recovery(
     job: LoggedJob, workers: int, fault_kind: FaultKind, repetition: int, events_folder: Path
 ) -> RecoveryCost:
-    """Start the job, inject a fault of the kind `fault_kind` in the middle of a step, and return the recovery's cost.
+    """Start the job, inject a fault of this kind in the middle of a step, and return the recovery's cost.
 
-    `repetition` chooses the victim and the instant. The job's events are copied to the folder `events_folder`. Raises BenchError
+    `repetition` chooses the victim and the instant. The job's events are copied to `events_folder`. Raises BenchError
     if the job doesn't recover.
     """
 
@@ -540,6 +540,7 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
 
 
 def _check_installed(contenders: Sequence[str]) -> None:
+    """Raise ConfigError if a package that one of these contenders needs is not installed."""
     for name in contenders:
         needs = CONTENDERS[name].needs
         if needs and importlib.util.find_spec(needs) is None:

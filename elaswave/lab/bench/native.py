@@ -1,4 +1,4 @@
-"""What a healthy step would cost on GPUs beside plain FSDP2 or DDP: the real code is recorded, and played back.
+"""What a healthy step would cost on GPUs against plain FSDP2 or DDP: the real code is recorded, and played back.
 
 A model trains for three steps on tensors without memory. Every kernel, copy, collective, wait and call of Python is
 recorded, and played back at the speeds that `--help` lists:
@@ -162,7 +162,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    """Estimate the GPU step time of each setup by recording and playback, and return it beside the plain step's.
+    """Estimate the GPU step time of each setup by recording and playback, and compare it with the plain step's.
 
     Options replace that by a measurement of an agreement, or by a comparison with published figures.
     """
@@ -247,7 +247,7 @@ def _check_layout(setup: Setup) -> None:
 
 
 def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
-    """Return by name the variants of the speeds at which a recording is played back."""
+    """Return by name the variants of the assumed hardware speeds under which a recorded step is simulated."""
     equal = speeds.with_equal_attention()
     return {
         TOTAL_OVERHEAD: speeds,
@@ -262,7 +262,7 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
 def record_and_play(
     setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[str]
 ) -> dict[str, dict[str, Played]]:
-    """Record a step of each contender, and return it played back in each condition.
+    """Record each contender's training step on a fake device, and return its simulated times for each set of speeds.
 
     This runs in another process, as recording changes torch.
     """
@@ -288,7 +288,7 @@ def _title(setup: Setup) -> str:
 
 
 def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
-    """Return how many times as long as the plain step ours may take at equal attention; None without a promise."""
+    """Return the target for our step time, as a multiple of plain torch's with the same attention; None without one."""
     if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS:
         return None
     if setup.is_model_parallel:
@@ -298,7 +298,10 @@ def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
 
 
 def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[str, Played]]) -> None:
-    """Add one setup's figures, ratios, targets and notes to the result. `estimates` is by contender and condition."""
+    """Add the simulated GPU steps of one setup to the result, with their ratios to plain FSDP2 or DDP, and targets.
+
+    `estimates` has the steps by contender, and then by the assumed hardware.
+    """
     title = _title(setup)
     if is_beyond_limit(setup.workers, setup.per_node):
         result.notes.append(f"{title} is {BEYOND_LIMIT}: a real job would be refused")
@@ -322,6 +325,7 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
 
 
 def _figures_of(step: Played) -> dict[str, float]:
+    """Return the metrics of a simulated GPU step under their keys in the result, in milliseconds and gigabytes."""
     return {
         "step_ms": 1e3 * step.step_s,
         "kernels_ms": 1e3 * step.kernels_s,
@@ -343,7 +347,7 @@ def _largest_additions(step: Played, plain: Played) -> str:
 
 
 def _compare_with_published(result: Result) -> None:
-    """Check the playback itself: add plain FSDP2's played tokens per second to `result`, beside torchtitan's."""
+    """Validate the simulation: add its tokens per second for plain FSDP2 to `result`, with torchtitan's figures."""
     result.config = {name: [asdict(setup), asdict(speeds)] for name, (setup, speeds, _) in PUBLISHED.items()}
     for name, (setup, speeds, published) in PUBLISHED.items():
         PROGRESS.report(f"recording {name}")

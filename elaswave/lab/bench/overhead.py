@@ -1,6 +1,6 @@
 """Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO optimizers, 1F1B pipelines.
 
-All are alive at once and take turns. The first step of each must have the same loss, or nothing is told. Every rival is
+All are alive at once and take turns. The first step of each must have the same loss, or the bench fails. Every rival is
 measured as it comes, and once more tuned with two settings that ElasWave makes in each worker: denormal numbers, which
 slow some processors down, are flushed to zero; and the allocator keeps the memory that a step frees.
 
@@ -265,6 +265,7 @@ class _MeteredTrainer:
         self._trainer.steps(count)
 
     def figures(self) -> dict[str, float | None]:
+        """Return the peak memory, the first loss, and what each part of a step has cost since the last call."""
         parts = PROFILER.take_counts(self._num_steps)
         self._num_steps = 0
         others = {name: value for name, value in self._trainer.figures().items() if name != "loss"} | parts

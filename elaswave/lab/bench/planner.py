@@ -145,7 +145,7 @@ def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, f
 
 
 def balance(grid: PlannerCase) -> dict[str, float]:
-    """Return for each policy the mean work per live worker, divided by the work of the busiest worker."""
+    """Return each policy's load balance: the mean work per live worker, divided by that of the busiest worker."""
     alive = grid.alive()
     profile = grid.profile()
     micro_batches = grid.num_micro_batches

@@ -1,4 +1,4 @@
-"""Figures that others have published beside what the simulator says of the same set-up, and why they differ."""
+"""Figures that others have published, compared with what the simulator says of the same set-up, and why they differ."""
 
 import argparse
 from collections.abc import Callable
@@ -204,6 +204,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Simulate the setup of each published figure, and return the simulated values with their ratios to it."""
     result = Result(bench="published", config={}, ratio_metric="agreement")
     PROGRESS.partial_result = lambda: result
     for published in FIGURES:

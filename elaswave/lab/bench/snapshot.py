@@ -44,6 +44,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Time jobs with and without snapshots of the optimizer state, on one model or on each of the `--sizes`."""
     if arguments.sizes and arguments.config:
         raise ConfigError("--config", arguments.config, "names a model, and so does --sizes: leave one of them out")
     base = load(arguments.config) if arguments.config else from_mapping({})

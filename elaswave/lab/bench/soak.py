@@ -43,7 +43,9 @@ LEASE_S = 2.0
 RECOVERY_S = 0.2  # about what one takes; in this time a second worker may be lost
 FINAL_SHARE = 0.1  # in this last part of the time nobody is spared
 TIMEOUT_S = 240.0  # for anything that a job of this size does, on a machine that others use, too
-RECOVERED_STEPS = 2  # steps that every member must have committed before the next fault: then all copies are whole
+RECOVERED_STEPS = (
+    2  # steps that every member must have committed before the next fault: then all snapshots are complete
+)
 SAMPLE_S = 2.0
 WARM_UP_RECOVERIES = 60
 """Recoveries after which a process has met every size of buffer that it needs, and the interpreter's own caches, which
@@ -144,7 +146,7 @@ def _inject_faults(job: "SoakJob", arguments: argparse.Namespace, rng: random.Ra
 
 
 def _steps_differing_from_reference(folder: Path, faulty_digests: Mapping[int, str], *, sharded: bool) -> set[int]:
-    """Repeat the training on one worker without faults, and return the steps whose digests in `faulty_digests` differ."""
+    """Repeat the training on one worker without faults, and return the steps whose digests differ from its own."""
     last = max(faulty_digests)
     args, variables = _program("Awake", last, folder / "unharmed", sharded=sharded)
     reference_job = partial(LocalJob, config="", workers=1, script=("-m", *args), variables=variables)
@@ -158,13 +160,14 @@ class SoakJob:
     """A job on nodes of equally many workers, in which every failed worker or node is replaced.
 
     `args`: module and arguments that each worker runs, with these `variables`.
-    `mismatches`: steps that two workers have told different digests of. `events`: all but those of the parts of steps.
+    `mismatches`: steps that two workers have reported different digests for. `events`: all but those of the parts of
+    steps.
     """
 
     def __init__(
         self, folder: Path, job_processes: Processes, args: Sequence[str], variables: Mapping[str, str]
     ) -> None:
-        """Prepare the job without starting it. `folder` is its run folder, and `job_processes` will own its processes."""
+        """Prepare the job without starting it. `folder` is its run folder; `job_processes` will own its processes."""
         self._args = args
         self._variables = variables
         self.folder = folder
@@ -216,7 +219,7 @@ class SoakJob:
         self.nodes.append(name)
 
     def stop(self) -> int:
-        """End the job as planned; returns how many of its processes were left."""
+        """End the job as planned with SIGTERM, and return how many of its processes are left."""
         for node in self.nodes:
             self._processes.signal(node, signal.SIGTERM)
         self.wait_until(lambda: all(self._processes.ended(node) is not None for node in self.nodes), "the job ends")
@@ -272,7 +275,7 @@ class SoakJob:
         self.samples += samples
         with (self.folder / "vitals.jsonl").open("a") as file:
             file.writelines(json.dumps(sample) + "\n" for sample in samples)
-        for pid in self.members.values():  # free memory is given back before the next look
+        for pid in self.members.values():  # free memory is given back before the next sample
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGRTMIN)
 
@@ -340,8 +343,8 @@ def _result(
 ) -> Result:
     """Build the bench's result: recoveries by cause, throughput, leaks of the oldest processes, and the targets.
 
-    `spared_pid` is the pid of the worker that faults avoided, `counts` has the faults by kind, `num_leftover` is the number of
-    processes left behind, and `wrong_steps` has the steps whose digests differ.
+    `spared_pid` is the pid of the worker that faults avoided, `counts` has the faults by kind, `num_leftover` is the
+    number of processes left behind, and `wrong_steps` has the steps whose digests differ.
     """
     history = build_history(job.events)
     measured = recoveries(history)

@@ -84,6 +84,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Start a small training with each launcher in turn, and return the times until its first step is done."""
     measured: dict[str, dict[str, list[float]]] = {name: {"first_step_s": []} for name in commands(arguments.workers)}
     PROGRESS.partial_result = partial(_result, arguments, measured)
     for repetition in range(arguments.repetitions):
@@ -94,6 +95,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(arguments: argparse.Namespace, measured: Mapping[str, Mapping[str, Sequence[float]]]) -> Result:
+    """Build the bench's result: each launcher's time to the first step, relative to that of torchrun with DDP."""
     completed = complete_repetitions(measured)
     times_s = {name: metrics["first_step_s"] for name, metrics in completed.items()}
     ratios = {f"{name} / {DDP}": spread(paired_ratios(times_s[name], times_s[DDP])) for name in times_s if name != DDP}

@@ -77,6 +77,7 @@ class SmallEncoders(nn.Module):
     """Encoders that map images, and texts like "thick 7" or "plain digit", to directions in one space."""
 
     def __init__(self) -> None:
+        """Create a small convolutional image encoder, and a text encoder over a style and a digit."""
         super().__init__()
         self.image = nn.Sequential(
             nn.Unflatten(1, (1, SIDE, SIDE)),
@@ -107,6 +108,7 @@ class SmallGenerator(nn.Module):
     """A mapping network that stays as it is, and a synthesis network that is adapted."""
 
     def __init__(self) -> None:
+        """Create a StyleGAN-like pair of perceptrons: from noise to latents, and from latents to pixels."""
         super().__init__()
         self.mapping = nn.Sequential(nn.Linear(NOISE, 64), nn.LeakyReLU(0.2), nn.Linear(64, 64), nn.LeakyReLU(0.2))
         self.synthesis = nn.Sequential(
@@ -327,9 +329,9 @@ def rate_images(world: World, generator: nn.Module, style: str) -> dict[str, flo
 
 
 def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experiment:
-    """Run all objectives on the seeds, and return their figures and the targets of the full objective.
+    """Adapt the image generator with each loss of `OBJECTIVES` for all seeds, and return the ratings and targets.
 
-    `keep` is a file for the first seed's world.
+    `keep` is a file to save the first seed's encoders and generator to.
     """
     runs = [run(seed, scale, keep=None if number else keep) for number, seed in enumerate(seeds)]
     ratings = values_by_contender([seed_ratings for seed_ratings, _ in runs])
@@ -364,6 +366,7 @@ class Thickener:
     """The synthesis network as a job's model, which starts from the weights in the config's `base` file."""
 
     def __init__(self, config: Model) -> None:
+        """Load the pretrained generator and encoders, and set up the loss that adapts the generator to a new style."""
         encoders, self._source, wording = load(config.base)
         # The weights suit micro-batches of 4. There is no EWC term, as no worker has the parameters of all layers.
         objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0)

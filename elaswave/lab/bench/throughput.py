@@ -95,7 +95,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def labels_of(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the words by which each row of a result with this config says how it was taken, and whose code ran."""
+    """Return the labels that tables show for a result's rows, which say how each was measured and whose code ran."""
     if "grids" in config:  # of real jobs, in which "torchft" is torchft itself
         return {
             **{f"{name}'s policy": title for name, title in TITLES.items()},
@@ -139,7 +139,8 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
         ratio_metric="throughput",
         words=labels_of(config),
         notes=[
-            f"real jobs whose layers sleep: {1e3 * fixed_time_layers.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
+            f"real jobs whose layers sleep: {1e3 * fixed_time_layers.DEVICE_LAYER_S:g} ms in forward, "
+            "twice that in backward",
             "share_of_bound: micro-batches per second over those of our healthy job without DVFS, per healthy worker",
             "what is not sleep shares this machine's cores: it favours fewer workers, whose share may exceed 1",
             f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
@@ -263,8 +264,8 @@ def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterato
 def targets_of(case: LossCase, result: Result) -> Iterator[Target]:
     """Yield one case's targets: our throughput is near what the survivors could do at best, and no rival is ahead.
 
-    Both must hold in every draw of failed ranks. On the paper's grid, two rivals must instead be behind by
-    `PAPER_GOALS`.
+    Both must hold in every draw of failed ranks. On the paper's grid, two rivals must instead be slower by the factors
+    in `PAPER_GOALS`.
     """
     paper = case.grid == PAPER
     goal = PAPER_BOUND_GOAL if paper else BOUND_GOAL

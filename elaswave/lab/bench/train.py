@@ -40,7 +40,7 @@ def program(name: str, config: "Config", folder: Path, **worker_options: Any) ->
 
     That is one of this module's programs, or "layers" to train the config with `elaswave.train`.
 
-    `worker_options`: what a `Worker` is told besides.
+    `worker_options`: further options of a `Worker`.
     """
     if name != "layers":
         options = {"config": config.model_dump(mode="json"), "folder": str(folder), **worker_options}
@@ -352,6 +352,7 @@ WORKERS: Mapping[str, Callable[[Worker], None]] = {
 
 
 def main() -> None:
+    """Run the program that the first argument names: a worker's training loop, or a helper process."""
     name = sys.argv[1]
     if name in WORKERS:
         bootstrap.die_with_parent()

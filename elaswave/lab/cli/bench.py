@@ -111,6 +111,7 @@ def _stop(number: int, frame: object) -> None:
 
 
 def _parse_options(name: str, add_arguments: Callable[[argparse.ArgumentParser], None], args: Sequence[str]) -> Any:
+    """Parse the options of the bench `name`, which `add_arguments` declares, and `--json`."""
     parser = Parser(f"bench {name}", BENCHES[name], EPILOG)
     add_arguments(parser)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line instead of tables")

@@ -113,6 +113,7 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
 
 
 def _write(folder: Path, report: Mapping[str, Any]) -> None:
+    """Write the simulation's report to `folder`, as JSON and as an HTML page."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "report.json").write_text(json.dumps(report, indent=1, allow_nan=False) + "\n", encoding="utf-8")
@@ -137,6 +138,7 @@ def _cluster(arguments: argparse.Namespace) -> Cluster:
 
 
 def _parser() -> Parser:
+    """Build the parser of `elaswave simulate`, with an option for each failure rate and size of `Cluster`."""
     about = "Simulate a large job with failures, for each recovery policy."
     parser = Parser("simulate", about, EPILOG, settings=True)
     add = parser.add_argument

@@ -32,6 +32,7 @@ COPIES = {"copy_", "_foreach_copy_"}
 
 
 def tensors_in(value: Any) -> list[torch.Tensor]:
+    """Return all tensors in a value, which may be a tensor or nested lists and tuples."""
     if isinstance(value, torch.Tensor):
         return [value]
     if isinstance(value, list | tuple):
@@ -105,6 +106,7 @@ class KernelRecorder(TorchDispatchMode):
     """A dispatch mode that writes torch's operations to a trace, and makes up the results of the device."""
 
     def __init__(self, trace: Trace) -> None:
+        """Create a dispatch mode that appends the kernels of all torch operations to `trace`."""
         super().__init__()
         self._trace = trace
         self._is_muted = False
@@ -195,7 +197,7 @@ class KernelRecorder(TorchDispatchMode):
         return result
 
     def _record_collective(self, name: str, args: Sequence[Any]) -> None:
-        """Record a collective of one of torch's stock process groups."""
+        """Add a collective of a stock process group to the trace, with the bytes that it moves and its ranks."""
         size = max(map(bytes_of, tensors_in(args)), default=0)
         group = next(dist.ProcessGroup.unbox(value) for value in args if isinstance(value, torch.ScriptObject))
         ranks = dist.get_process_group_ranks(group)

@@ -70,6 +70,7 @@ class Block(nn.Module):
             self.down = weight(shape.width, shape.inner_width, cut=1)
 
     def forward(self, x: torch.Tensor, angles: torch.Tensor) -> Any:
+        """Apply the block, under full or selective activation checkpointing if that is configured."""
         if self._recompute is Recompute.NONE:
             return self._compute(x, angles)
         options: Any = {"context_fn": _selective_contexts} if self._recompute is Recompute.SELECTIVE else {}
@@ -118,6 +119,7 @@ class Llama(nn.Module):
     """A Llama that returns the loss of a batch of token ids; with context parallelism, of this worker's positions."""
 
     def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
+        """Create the embedding, blocks, norm and head on the meta device, split for tensor parallelism by `layout`."""
         super().__init__()
         self._head_width = shape.head_width
         self._tensor = layout.tensor

@@ -126,7 +126,7 @@ class MirroredMesh(dynamic.Mesh):
 
 
 def _client_of(setup: Setup) -> type[joining.SoloClient]:
-    """Return a client class whose `join` makes this process rank 0 of a view with all the setup's workers."""
+    """Return a fake membership client, whose `join` makes this process rank 0 among all the setup's workers."""
 
     class FirstOfMany(joining.SoloClient):
         def join(self, *, address: Mapping[str, object], **_: object) -> View:
@@ -231,9 +231,9 @@ def _form_process_groups_at_once() -> None:
 
 
 def _patch_initial_state() -> None:
-    """Patch the start of a job, so that every mirrored worker is an initial worker and offers its own shard.
+    """Patch the start of a job, so that every simulated peer is an initial worker with its own optimizer shard.
 
-    Mirrored workers can't join later, and each would otherwise offer the shard of the first worker.
+    The simulated peers echo this process. They can't join later, and each would otherwise offer rank 0's shard.
     """
     choose = snapshot_ring.choose
 
@@ -246,10 +246,10 @@ def _patch_initial_state() -> None:
 
 
 def _patch_batch_totals() -> None:
-    """Patch the totals of a step, so that the batches which mirrored workers report count as different batches.
+    """Patch the totals of a step, so that the batches which the simulated peers report count as different batches.
 
-    Otherwise only the first worker's batches would count, and gradients that were divided by a larger number would be
-    reduced again.
+    The simulated peers echo this process. Without the patch only rank 0's batches would count, and gradients that were
+    divided by a larger number would be reduced again.
     """
     add_up = shared_batches.add_up
 

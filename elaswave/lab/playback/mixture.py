@@ -25,6 +25,7 @@ class Experts(nn.Module):
 
 class Mixture(nn.Module):
     def __init__(self, shape: Shape, layout: Layout) -> None:
+        """Create the router and this worker's experts, which expert parallelism splits as `layout` says."""
         super().__init__()
         self._axis = layout.experts
         self._num_chosen = shape.active_experts

@@ -26,6 +26,7 @@ def _all_gather_positions(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Te
 
 
 def _reduce_scatter_positions(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+    """Sum `x` over the group, and return this rank's part of the sequence dimension."""
     by_position = x.movedim(POSITIONS, 0).contiguous()
     local = x.new_empty(len(by_position) // group.size(), *by_position.shape[1:])
     dist.reduce_scatter_single(local, by_position, group=group)
@@ -86,7 +87,7 @@ class Axis:
     def _exchange(
         self, x: torch.Tensor, forward_op: Callable[..., Any], backward_op: Callable[..., Any]
     ) -> torch.Tensor:
-        """Apply the collective `forward_op` to `x`, and `backward_op` to its gradient; without a group, return `x` as it is."""
+        """Apply the collective `forward_op` to `x`, and `backward_op` to its gradient; without a group, return `x`."""
         if self._group is None:
             return x
         return _Exchange.apply(x, partial(forward_op, self._group), partial(backward_op, self._group))

@@ -53,6 +53,7 @@ class Played:
 
 
 def _flops_per_s(operation: Operation, speeds: Speeds) -> float:
+    """Return the assumed FLOP/s of a kernel: that of matrix products, or of the matching attention kernel."""
     if operation.kind is not Kind.ATTENTION:
         return speeds.product_flops
     if operation.name.endswith("backward"):
@@ -88,7 +89,7 @@ def _remote_share(operation: Operation, setup: Setup) -> float:
 
 
 def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[float, float]:
-    """Return the seconds that an exchange's bytes take on the links within the host, and on the network.
+    """Return the seconds that a collective's bytes take on NVLink within the host, and on the network.
 
     A collective runs in rings, which enter each host by the network cards of all the workers that it has there.
     """
@@ -138,6 +139,7 @@ class _Device:
     """Executes what the host has issued; `ends` and `durations` are in seconds, by index of the operation."""
 
     def __init__(self, operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> None:
+        """Set up a simulated GPU with empty streams, and compute how long each recorded operation takes alone."""
         self._operations = operations
         self._setup = setup
         self._speeds = speeds
@@ -172,7 +174,7 @@ class _Device:
         return max(issued_s, self._stream_free_s[stream], self._resource_free_s[self._resources[index]], *events_s)
 
     def _execute(self, stream: int, start_s: float) -> None:
-        """Run a stream's next operation from `start_s`, slowed down by exchanges that run at the same time."""
+        """Simulate a GPU stream's next operation from `start_s`, slowed down by communication that overlaps with it."""
         index, _ = self._queues[stream].popleft()
         resource = self._resources[index]
         free_s = self._resource_free_s

@@ -41,6 +41,7 @@ NORM_MAX = 1.0
 
 
 def _model_and_optimizer(setup: Setup) -> tuple[Llama, torch.optim.Optimizer]:
+    """Build the setup's Llama on the meta device, sharded by FSDP2 if the setup says so, and its fused AdamW."""
     model_class = import_module(TRAINERS).LanguageModel if setup.has_trainer else Llama
     layout = Layout.of(setup)
     model = model_class(SHAPES[setup.model], setup.recompute, layout)
@@ -93,10 +94,12 @@ def _batch(setup: Setup) -> torch.Tensor:
 class ModelledDdp:
     """A model of DDP's reduction in the last batch of a step. The real reducer is C++ that can't run without memory.
 
-    Gradients lie in their buckets, as with `gradient_as_bucket_view`. A full bucket is summed behind the backward pass.
+    Gradients lie in their buckets, as with `gradient_as_bucket_view`. A full bucket is all-reduced while backward goes
+    on.
     """
 
     def __init__(self, model: nn.Module, batches: int) -> None:
+        """Register a gradient hook on each parameter, to record DDP's all-reduces in the last of a step's `batches`."""
         self._nccl = recorded_device.Nccl()
         parameters = [*model.parameters()]
         self._before_last_batch = (batches - 1) * len(parameters)  # gradients in a step before DDP reduces

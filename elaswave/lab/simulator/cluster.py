@@ -58,6 +58,7 @@ class Cluster:
     repair_h: float = option(6.0, "mean hours until a device is repaired (6)")
 
     def __post_init__(self) -> None:
+        """Raise ConfigError for a size, failure rate or slowdown that is out of range."""
         for name in ("ranks", "per_node", "nodes_per_rack"):
             if getattr(self, name) < 1:
                 raise ConfigError(f"--{name.replace('_', '-')}", getattr(self, name), "give at least 1")
@@ -149,7 +150,7 @@ class ControlPlane:
         self._next_view(0.0)
 
     def lose(self, ranks: Collection[int], kind: FailureKind, now_s: float) -> View:
-        """Remove the workers of these ranks after a failure, and return the next view."""
+        """Remove the workers of these ranks from their nodes after a failure, and return the new membership."""
         for number in {self._cluster.node_of(rank) for rank in ranks}:
             name = f"node {number}"
             is_node_down = kind is FailureKind.RACK_DOWN
@@ -165,7 +166,7 @@ class ControlPlane:
         return self._next_view(now_s)
 
     def join(self, ranks: Iterable[int], now_s: float) -> View:
-        """Add a new worker for each of these ranks, and return the next view."""
+        """Add a new worker to its node for each of these ranks, and return the new membership."""
         for rank in ranks:
             self._replacements[rank] += 1
             name = f"node {self._cluster.node_of(rank)}"
@@ -175,7 +176,7 @@ class ControlPlane:
         return self._next_view(now_s)
 
     def _next_view(self, now_s: float) -> View:
-        """Let the product's membership form the next view from the nodes' reports, adopt it, and return it.
+        """Run the real membership logic on the simulated nodes' reports, and adopt and return the new membership.
 
         Raises ElasWaveError if it forms none.
         """

@@ -126,7 +126,7 @@ def simulate_policies(
     costs: Mapping[str, PolicyCosts] = COSTS,
     reached: Callable[[float], None] = lambda hours: None,
 ) -> dict[str, Account]:
-    """Simulate all policies under the same failures, and return each policy's account.
+    """Simulate a job under each recovery policy with the same failures, and return each one's useful and lost work.
 
     The failures must be in order of time. `reached` is called with the hours simulated so far.
     """
@@ -149,9 +149,8 @@ def simulate_policies(
             run.apply_change(change)
         reached(change.at_s / HOUR_S)
     powered_s += num_alive * (hours * HOUR_S - since_s)
-    step_compute_s = (
-        PASSES * sum(job.work.profile.costs) * job.work.micro_batches * unit_s
-    )  # of a step, all workers together
+    # The seconds that all workers together compute in a step.
+    step_compute_s = PASSES * sum(job.work.profile.costs) * job.work.micro_batches * unit_s
     for run in runs.values():
         run.work_until(hours * HOUR_S)
         run.account.powered_s = powered_s
@@ -411,6 +410,7 @@ def by_policy(title: str, rows: Mapping[str, Mapping[str, float]]) -> Table:
 
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], justify: Any = "right") -> Table:
+    """Build a table whose first column is aligned left, and whose other columns as `justify` says."""
     first, *others = columns
     shown = (Column(name, justify=justify) for name in others)
     table = Table(first, *shown, title=title, title_justify="left", padding=0)

@@ -55,10 +55,10 @@ def throughput(plan: Plan, config: Config, profile: Profile, *, staggered: bool 
 def _end_times(
     plan: Plan, ops: Ops, cumulative_costs: Sequence[float], message: float, begins: Sequence[float]
 ) -> list[float]:
-    """Return the time at which each member ends its operations, if the members start at the times `begins`.
+    """Simulate a pipeline schedule, and return when each worker ends its operations if it starts at `begins`.
 
-    An operation waits for its input from the neighbouring stage, which arrives `message` after it was computed. `cumulative_costs`
-    has the cumulative costs of the layers, from 0.
+    An operation waits for its input from the neighbouring stage, which arrives `message` after it was computed.
+    `cumulative_costs` has the cumulative costs of the layers, from 0.
     """
     num_stages = {task.micro_batch: len(task.legs) for task in plan.tasks}
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
@@ -89,7 +89,7 @@ def _end_times(
 
 
 def ends_after_reduction(plan: Plan, ends: Sequence[float]) -> list[float]:
-    """Return for each member the time at which it and all members that share a gradient with it have ended."""
+    """Return for each worker the time at which it and all workers that reduce a gradient with it have ended."""
     reduced_at = list(ends)
     for bucket in plan.buckets:
         latest = max((ends[member] for member in bucket.members), default=0.0)

@@ -115,7 +115,7 @@ def fluid_cuts(costs: Sequence[float], capacities: Sequence[float], num_micro_ba
 
 
 def loads_of(cuts: Cuts, costs: Sequence[float], counts: np.ndarray) -> np.ndarray:
-    """Return the work of each stage's busiest member in a step, (P,), in units of the costs.
+    """Return the work of each pipeline stage's busiest worker in a step, (P,), in units of the layers' costs.
 
     `counts` has the number of members of each of the P stages.
 
@@ -166,7 +166,7 @@ def _stage_costs(cuts: Cuts, costs: Sequence[float], num_stages: int) -> np.ndar
 
 
 def _buckets(profile: Profile, cuts: Cuts, num_stages: int) -> tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]:
-    """Group the model's units by the stages that hold them under any cut; return (units, stages) for each group."""
+    """Group the model's weights by the pipeline stages that may hold them; return (weights, stages) for each group."""
     # +1 where a stage's range of layers begins and -1 where it ends, so the running sum shows the held layers.
     edges = np.zeros((num_stages, profile.num_layers + 1), np.int64)
     for chunk, bounds in enumerate(pairwise(cuts.bounds.T)):

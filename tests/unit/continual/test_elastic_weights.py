@@ -79,13 +79,13 @@ def test_beside_adamw_it_trains_what_the_papers_penalty_in_the_loss_trains(job, 
     plain = Tied()
     make_optimizer = partial(torch.optim.AdamW, lr=0.02, eps=1e-3)
     optimizer = make_optimizer(plain.parameters())
-    springs = []
+    earlier_tasks = []
 
     def penalty():
         weights = dict(plain.named_parameters())
         terms = [
-            (importances[name] * (weights[name] - (springs[-1][1] if online else anchors)[name]).square()).sum()
-            for importances, anchors in springs
+            (importances[name] * (weights[name] - (earlier_tasks[-1][1] if online else anchors)[name]).square()).sum()
+            for importances, anchors in earlier_tasks
             for name in weights
         ]
         return STRENGTH / 2 * sum(terms)
@@ -95,7 +95,7 @@ def test_beside_adamw_it_trains_what_the_papers_penalty_in_the_loss_trains(job, 
             optimizer.zero_grad()
             (loss_of(plain, batch) + penalty()).backward()
             optimizer.step()
-        springs.append((by_autograd(plain, task), copy.deepcopy(plain.state_dict())))
+        earlier_tasks.append((by_autograd(plain, task), copy.deepcopy(plain.state_dict())))
 
     model = sharded(Tied()) if shards else Tied()
     ewc = ElasticWeights(model, STRENGTH, online=online)

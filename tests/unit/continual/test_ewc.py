@@ -1,4 +1,4 @@
-"""Springs of many tasks are one spring, whole or in shards, and their pull is the penalty's gradient."""
+"""The penalty terms of many tasks merge into one, sharded or not, and `pull` adds the penalty's gradient."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""Springs that the optimizer moors itself are those of EWC, and are cut and moved like any state of an optimizer."""
+"""The optimizer's importances and anchors are those of EWC, and are sharded and moved like any optimizer state."""
 
 import functools
 

@@ -81,7 +81,7 @@ def train(
 
 
 class VariationalNets:
-    """Variational nets with binary weights, one lane per seed, whose fields are trained by `FieldAdam`."""
+    """Variational nets with binary weights, one for each seed, whose fields are trained by `FieldAdam`."""
 
     def __init__(
         self, setting: VariationalSettings, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any
@@ -121,9 +121,10 @@ class VariationalNets:
 
 
 class BinarisedNets:
-    """Binarised nets, one lane per seed: weights and activations are signs, and each batch is normalized by itself."""
+    """Binarised nets, one for each seed: weights and activations are signs, and each batch is normalized by itself."""
 
     def __init__(self, setting: BinarisedSettings, seeds: Sequence[int], widths: Sequence[int]) -> None:
+        """Initialize the real-valued latent weights of one net per seed, and their optimizer."""
         drawn = _random_layers(seeds, widths, torch.rand)
         self._setting = setting
         self._weights = [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]  # uniform within ±0.05
@@ -197,7 +198,7 @@ def _straight_through(soft: Tensor, hard: Tensor) -> Tensor:
 
 
 # A perceptron of binary weights that learns from one teacher and then another, beside what theory predicts
-# (https://arxiv.org/abs/2212.02846). All runs of one size of the second task are trained at once, in lanes.
+# (https://arxiv.org/abs/2212.02846). All runs of one size of the second task are trained at once, as a batch.
 
 FIRST_ALPHA = 2.0
 LR = 1e-2
@@ -335,7 +336,7 @@ def _similar_teachers(teacher: Tensor, similarity: float, generator: torch.Gener
 
 
 def _patterns(teacher: Tensor, alpha: float, generator: torch.Generator) -> tuple[Tensor, Tensor]:
-    """Draw `alpha` random patterns per weight, and return them with the teacher's labels."""
+    """Draw `alpha` random +1/-1 inputs per weight, and label them with the `teacher` perceptron's weights."""
     num_runs, width = teacher.shape
     x = _signs((num_runs, int(alpha * width), width), generator)
     return x, ((teacher[:, None] @ x.mT)[:, 0] + 0.5).sign()  # the 0.5 labels a sum of zero as +1

@@ -181,10 +181,10 @@ def measure_importances(model: nn.Module, texts: Tensor) -> OldTaskStatistics:
 def learn(
     model: Any, statistics: OldTaskStatistics, fact_batch: FactBatch, setting: Setting, steps_max: int
 ) -> dict[str, float]:
-    """Train the model in place until it knows the lesson's facts, or for `steps_max` steps; return accuracy and steps.
+    """Train the model in place until it knows all facts, or for `steps_max` steps; return accuracy and steps.
 
-    Each step has all facts and no dropout. `statistics` has the weights' importances, by which EWC and CLASSP protect what
-    the model knew before.
+    Each step has all facts and no dropout. `statistics` has the weights' importances, by which EWC and CLASSP protect
+    what the model knew before.
     """
     from peft import LoraConfig, inject_adapter_in_model
 

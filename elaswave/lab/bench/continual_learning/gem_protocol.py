@@ -163,7 +163,7 @@ def train(stream: list[Task], method: Method, seed: int) -> Run:
 
 
 def learner(method: Method, seed: int, tasks: int) -> Learner:
-    """Build the learner that the type of `method` stands for, for a stream of `tasks` tasks."""
+    """Build the continual learner that the type of `method` stands for, for a sequence of `tasks` tasks."""
     match method:
         case Setting():
             return perceptrons.Perceptrons(method, initial_weights(seed), STEPS_PER_TASK)
@@ -209,7 +209,7 @@ def initial_weights(seed: int) -> dict[str, nn.Parameter]:
 
 
 class _RecordingLearner(ABC):
-    """SGD in one lane, with gradients that are corrected by what it has made of the images of earlier tasks."""
+    """SGD for one seed, which records each task's batches, so that a subclass can correct later gradients by them."""
 
     def __init__(self, lr: float, weights: dict[str, nn.Parameter]) -> None:
         self._weights = weights
@@ -224,6 +224,7 @@ class _RecordingLearner(ABC):
         """Keep what the method needs of a task that ends, given its images and digits in the order of training."""
 
     def learn(self, x: Tensor, y: Tensor) -> None:
+        """Record the batch, and take an SGD step with gradients that are corrected to protect earlier tasks."""
         self._batches.append((x, y))
         self._optimizer.zero_grad()
         loss_of(self.logits(x), y).backward()

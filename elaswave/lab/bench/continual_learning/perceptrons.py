@@ -1,4 +1,4 @@
-"""Perceptrons that follow a stream of tasks with an optimizer, and with elastic weights if the setting says so."""
+"""Perceptrons that learn one task after another with an optimizer, and with EWC if the setting says so."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -133,7 +133,7 @@ def _known(stream_index: int) -> dict[str, Setting]:
 KNOWN: Mapping[str, Mapping[str, Setting]] = {stream: _known(at) for at, stream in enumerate(STREAMS)}
 
 
-# Many small learners side by side, one per seed: each lane computes what it would compute alone.
+# Many small learners side by side, one per seed: each computes what it would compute alone.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,7 +145,7 @@ class Run:
 
 
 class Learner(Protocol):
-    """A learner that trains one independent model per seed, side by side. Each of these is called a lane."""
+    """A learner that trains one independent model per seed, side by side."""
 
     def learn(self, x: Tensor, y: Tensor) -> None:
         """Take one training step on (seeds, batch, features) inputs and their (seeds, batch) classes."""
@@ -163,8 +163,8 @@ def train_on_tasks(
 ) -> list[Run]:
     """Train a learner on a stream's tasks one after another, and test it on all tasks after each.
 
-    Returns one run per seed, in their order. `make_learner` builds the learner from the tasks, whose tensors have one row (a
-    lane) per seed in front. Samples that make no whole batch are left out of an epoch.
+    Returns one run per seed, in their order. `make_learner` builds the learner from the tasks, whose tensors have a
+    first dimension for the seeds. Samples that make no whole batch are left out of an epoch.
     """
     by_seed = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
     tasks = [_stacked(seed_tasks) for seed_tasks in zip(*(by_seed[seed] for seed in seeds), strict=True)]
@@ -227,12 +227,14 @@ def train(stream: Stream, setting: Setting, seeds: Sequence[int]) -> list[Run]:
 
 class Perceptrons:
     def __init__(self, setting: Setting, weights: dict[str, nn.Parameter], first_task_steps: int) -> None:
+        """Create the setting's optimizer for these weights, and EWC if the setting has a penalty strength."""
         self._setting = setting
         self._weights = weights
         self._optimizer = make_optimizer(setting, weights.values(), first_task_steps)
         self._ewc = None if setting.strength is None else EWC(setting.strength, online=setting.online)
 
     def learn(self, x: Tensor, y: Tensor) -> None:
+        """Take one optimizer step on a batch for all seeds, with EWC's penalty if the setting has one."""
         self._optimizer.zero_grad()
         loss_of(logits(self._weights, x), y).backward()
         if self._ewc is not None:
@@ -303,14 +305,14 @@ def _exact_fisher(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]
     """Compute the exact Fisher diagonal in closed form, for all samples and classes in one backward pass.
 
     A sample's squared gradient by a linear layer's weights is a product of two squares: its input's, and that of the
-    slope at its output.
+    gradient at its output.
     """
     depth = len(weights) // 2
     inputs = [x]
     for layer in range(depth - 1):
         inputs.append(torch.baddbmm(weights[f"bias_{layer}"], inputs[-1], weights[f"weight_{layer}"]).relu())
-    probs = logits(weights, x).double().softmax(-1)  # slopes are small differences
-    by_class = probs[:, :, None] - torch.eye(probs.shape[-1])  # (lanes, samples, class taken as true, outputs)
+    probs = logits(weights, x).double().softmax(-1)  # these gradients are small differences
+    by_class = probs[:, :, None] - torch.eye(probs.shape[-1])  # (seeds, samples, class taken as true, outputs)
     grad_outputs = (by_class * probs[..., None].sqrt()).float()  # weights their squares by the probabilities
     importances: dict[str, Tensor] = {}
     for layer in reversed(range(depth)):

@@ -81,6 +81,7 @@ class Case:
         return self.model, self.config.training.precision, self.grid.program
 
     def __str__(self) -> str:
+        """Describe the case in one line: its layout of workers, its model, and the settings that were drawn."""
         features = [f"{self.grid} with standbys" if self.schedule.standbys else str(self.grid), self.model]
         if self.grid.loop:
             return ", ".join([*features, str(self.config.elasticity.transport)])
@@ -96,7 +97,7 @@ class Case:
 
 
 def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
-    """Derive a case from a seed: its grid, model, settings and schedule of faults."""
+    """Derive a test case from a seed: its parallel layout, model, settings and schedule of faults."""
     # Consecutive seeds go through all grids; each pass shifts the model, the precision and the schedule.
     round_number, grid_index = divmod(seed, len(GRIDS))
     grid = GRIDS[grid_index]
@@ -170,6 +171,7 @@ def reference_of(starter: Starter, folder: Path, case: Case) -> History:
 
 
 def _program(case: Case, config: Config, folder: Path) -> dict[str, Any]:
+    """Return the `script` and `variables` arguments of a `LocalJob` whose workers train this case."""
     args, variables = train.program(case.grid.program, config, folder)
     return {"script": ("-m", *args), "variables": variables}
 
@@ -215,7 +217,7 @@ def run_case(
 
 
 def _num_pipelines(history: History, epoch: int, grid: JobShape) -> int:
-    """Return how many whole pipelines the members of the view `epoch` could make up; at least 1."""
+    """Return how many complete pipelines the workers of membership epoch `epoch` could form; at least 1."""
     view = history.view_at(epoch)
     return max(1, (len(view.members) if view is not None else grid.workers) // grid.stages)
 

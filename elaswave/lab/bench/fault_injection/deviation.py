@@ -71,9 +71,10 @@ class RankStreams:
 
 
 class Emulation(Workload):
-    """A job of `healthy_replicas` replicas that compute in turns; `config` must be float32."""
+    """A job of `healthy_replicas` replicas that one process computes one after the other; `config` must be float32."""
 
     def __init__(self, config: Config, behaviour: Behaviour, healthy_replicas: int) -> None:
+        """Build the model, optimizer and per-rank generators with which one process emulates all replicas."""
         super().__init__(config)
         self._behaviour = behaviour
         self._healthy_replicas = healthy_replicas
@@ -104,7 +105,7 @@ class Emulation(Workload):
         return self.loss(self.model, step, micro_batch) / self.config.micro_batches
 
     def _gradient(self, step: int, replicas: int) -> torch.Tensor:
-        """Return a step's flat gradient as `replicas` replicas would compute it under this behaviour."""
+        """Return a step's flat gradient as so many data-parallel replicas would compute it in the emulated system."""
         num_micro_batches = self.config.micro_batches
         if self._behaviour is Behaviour.DROPPED_BATCH:
             computed = [

@@ -1,4 +1,4 @@
-"""Carries out what a schedule asks for outside the workers: starts, leaves, and the end of holds."""
+"""Carries out the actions of a fault schedule that happen outside the workers: starts, leaves, and ends of pauses."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -21,9 +21,9 @@ POLL_S = 0.02
 class ScheduleRunner:
     """Drives a job through a fault schedule: starts workers, tells nodes to leave, and only then releases held ones.
 
-    `counts`: how often what was done to the run: "faults", which are "kills" and "hangs", and how many of them
+    `counts`: the number of events of each kind: "faults", which are "kills" and "hangs", and how many of them
     "in_recovery"; "leaves"; "joins", without replacements; "swaps", where a standby took a victim's place; "unplanned"
-    ends of workers. `counts_by_point`: how often faults struck where, such as "kill at forward".
+    ends of workers. `counts_by_point`: the number of faults at each point, such as "kill at forward".
     """
 
     def __init__(self, job: LocalJob, schedule: FaultSchedule) -> None:
@@ -50,7 +50,7 @@ class ScheduleRunner:
         self.counts_by_point = Counter[str]()
 
     def run(self, timeout_s: float) -> None:
-        """Start the job and see it through; raises BenchError when it was not done in time, or a worker failed."""
+        """Start the job, and carry out the schedule until the job ends. Raises BenchError on a timeout or an error."""
         deadline = Deadline(timeout_s)
         self._job.start()
         while self._job.running:
@@ -98,7 +98,7 @@ class ScheduleRunner:
         was_still_joining = pid in self._started_later and pid not in self._committed
         if was_injected:
             self._steps_with_failures.add(self._victims[pid])
-        if pid in self._job.standbys:  # it has taken a place and failed there, before its predecessor's end was seen
+        if pid in self._job.standbys:  # it has replaced a worker and failed, before its predecessor's end was seen
             self._job.standbys.remove(pid)
         elif self._num_standbys and (standby := self._job.standby_for(local_rank)) is not None:
             self._started_later.add(standby)
@@ -111,7 +111,7 @@ class ScheduleRunner:
     def _run_due_actions(self) -> None:
         """Refill the standbys, carry out the starts and leaves that are due, and release holds once all have joined.
 
-        A hold is a scheduled pause of the workers, so that the members are known when the next fault strikes.
+        A hold is a scheduled pause of the workers, so that the members are known when the next fault is injected.
         """
         view = self._job.service.view
         if len(self._job.standbys) < self._num_standbys and not (view and view.finished):
@@ -131,7 +131,7 @@ class ScheduleRunner:
             if rank in self._free_local_ranks:
                 self._started_later.add(self._job.spawn(self._free_local_ranks.pop(rank)))
                 del self._to_replace[rank]
-            elif self._step > step:  # the loss has not happened in its step
+            elif self._step > step:  # the failure has not happened in its step
                 del self._to_replace[rank]
         for leave in [leave for leave in self._leaves if self._step >= leave.step - 1]:
             self._leaves.remove(leave)

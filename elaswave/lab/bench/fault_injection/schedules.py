@@ -1,7 +1,7 @@
 """Random schedules of kills, hangs, leaves and joins that a job must survive: a pure function of a seed.
 
 Now and then workers are held at a point until the job has seen all that happens outside them, so that the members are
-known when the next fault strikes.
+known when the next fault is injected.
 """
 
 import random
@@ -27,7 +27,7 @@ SUBSTITUTES: dict[str, str] = {
 GUESTS_MAX = 2
 EXTRA_MAX = 2  # workers that may come in addition to those that the job began with
 STOP_SHARE = 0.22
-NTH_MAX = 4  # of its micro-batches, the last in which a victim is hurt
+NTH_MAX = 4  # of its micro-batches, the last in which a victim fails
 PAIR_SHARE = 0.55
 ARRIVAL_SHARE = 0.35
 LEAVE_SHARE = 0.12
@@ -107,7 +107,7 @@ class _ScheduleWriter:
     """Fills a schedule step by step, and tracks which ranks will be members so that the job can survive it."""
 
     def __init__(self, rng: random.Random, seed: int, schedule: FaultSchedule, max_faults: int, copies: int) -> None:
-        """Prepare to fill the empty `schedule` with up to `max_faults` faults, for a job with `copies` snapshots per shard."""
+        """Prepare to fill the empty `schedule` with up to `max_faults`, for a job with `copies` snapshots per shard."""
         workers = schedule.workers
         self.rng = rng
         self.seed = seed
@@ -190,7 +190,7 @@ class _ScheduleWriter:
         self.arrival_may_fail = False
 
     def _add_pause(self) -> None:
-        """Schedule a pause of all members in this step, until the `Conductor` has carried out its starts and leaves."""
+        """Schedule a pause of all members in this step, until the `ScheduleRunner` has done its starts and leaves."""
         ranks = tuple(sorted(self.members))
         self.schedule.faults.append(kinds.Hold(ranks=ranks, step=self.step, until=self.step, phase=str(HOLD_AT)))
 
@@ -222,7 +222,7 @@ class _ScheduleWriter:
     def _add_failure(self, recovering: bool) -> None:
         """Schedule a kill or hang of one or two members, and perhaps their replacements and a fault of one of those.
 
-        `recovering` says that this step begins with a recovery, in whose phases the fault may strike.
+        `recovering` says that this step begins with a recovery, in whose phases the fault may be injected.
         """
         point = self._next_recovery_phase() if recovering and self.rng.random() < 0.6 else self._next_step_part()
         has_two_victims = (

@@ -1,4 +1,4 @@
-"""The part of `consistency` about faulty processors: how many are found and how soon, false alarms, and the cost.
+"""The part of `consistency` about silent data corruption: how much is found and how soon, false alarms, overhead.
 
 The cost is the extra time of the checked steps in one run, times their default share.
 """
@@ -87,7 +87,7 @@ class Findings:
 
 
 def inject_faults(starter: Starter, folder: Path, number: int, seed: int, findings: Findings) -> None:
-    """Run `number` jobs with a faulty processor, and record how many steps it takes to find each.
+    """Run `number` jobs in which one worker silently computes wrong values, and record how soon each is found.
 
     The kinds of faults and the workers take turns, and `elasticity.recheck` has its default.
     """
@@ -113,7 +113,7 @@ def run_healthy(starter: Starter, folder: Path, steps: int, findings: Findings) 
 
 
 def measure_cost(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
-    """Add the share of time that the checks take to `findings`, for a script's own loop and for the layer engine."""
+    """Add the overhead of the checks for silent data corruption to `findings`, for a custom loop and for pipelines."""
     findings.costs["usual model"] = _cost_of_checks(_train(starter, folder / "cost", USUAL, steps))
     for name, stages in LAYOUTS.items():
         PROGRESS.report(f"{steps} healthy steps of {name}")
@@ -143,7 +143,7 @@ def _worker_args(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
 
 
 def _cost_of_checks(history: History) -> float:
-    """Return the share of time that checks for faulty processors would add at the default of `elasticity.recheck`.
+    """Return the overhead of the checks for silent data corruption, at the default of `elasticity.recheck`.
 
     The extra time of a checked step is measured against its unchecked neighbours, from commit to commit. It is then
     multiplied by the share of steps that are checked by default.

@@ -1,4 +1,4 @@
-"""The script of `wrong_results`: a perceptron with dropout and batch norm.
+"""The script of `silent_corruption`: a perceptron with dropout and batch norm.
 
 Arguments: WIDTH BATCH_SIZE BATCHES STEPS [SETTING...]
 """
@@ -17,6 +17,7 @@ SAMPLES = 16_384
 
 
 def main() -> None:
+    """Train the perceptron as one worker of an ElasWave job, with the sizes from the command line."""
     width, batch_size, batches_per_step, steps = map(int, sys.argv[1:5])
     torch.manual_seed(0)
     inputs = torch.randn(SAMPLES, INPUTS)

@@ -19,9 +19,7 @@ from elaswave.errors import BenchError
 from elaswave.lab.bench.train import ON_LOOPBACK
 from elaswave.launch import bootstrap
 
-BARRIER_DELAY_S = (
-    0.025  # from the parent's word until all ranks start: long enough for each of them to be awake and sleeping
-)
+BARRIER_DELAY_S = 0.025  # from the parent's reply until all ranks start: long enough for each to have read it
 START_TIMEOUT_S = 120.0
 FORK = multiprocessing.get_context("fork")
 
@@ -48,7 +46,7 @@ def _run_child(parent: int, body: Callable[..., object], *arguments: object) -> 
 
 
 class ForkedRank:
-    """A forked rank's connection to its parent, through which it meets the other ranks."""
+    """A forked rank's connection to its parent, through which it synchronizes with the other ranks."""
 
     def __init__(self, rank: int, size: int, pipe: Connection) -> None:
         self.rank = rank
@@ -63,7 +61,7 @@ class ForkedRank:
         return self._synchronize(value)[1]
 
     def barrier(self) -> float:
-        """Wait for all ranks; returns the instant, monotonic seconds, at which all of them go on."""
+        """Wait for all ranks, and return the instant, in monotonic seconds, at which all of them continue."""
         return self._synchronize(None)[0]
 
     def _synchronize(self, value: Any) -> tuple[float, list[Any]]:
@@ -91,8 +89,8 @@ def run_ranks(
 ) -> list[Any]:
     """Run `body` in `size` forked ranks and return what each returned.
 
-    Call it before this process has started threads. `on_exchange` is given what the ranks exchange, each time they do. Raises
-    BenchError when a rank failed, died, or was not done in time; the others have been killed.
+    Call it before this process has started threads. `on_exchange` is given what the ranks exchange, each time they do.
+    Raises BenchError when a rank failed, died, or was not done in time; the others have been killed.
     """
     pipes: list[Connection] = []
     deadline = Deadline(timeout_s)
@@ -130,7 +128,7 @@ STORE = "ELASWAVE_BENCH_STORE"  # environment variable: the file by which a cont
 
 @contextmanager
 def store(**variables: str) -> Iterator[Mapping[str, str]]:
-    """Provide a file store through which a contender's ranks meet; yield their environment, with `variables` in it."""
+    """Provide a file store for the rendezvous of ranks; yield their environment, with `variables` in it."""
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         yield {STORE: f"file://{folder}/store", **ON_LOOPBACK, **variables}
 

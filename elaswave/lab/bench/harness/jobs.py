@@ -45,7 +45,7 @@ KINDS_WITH_REPLACEMENT = (FaultKind.KILL, FaultKind.TWO)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InjectedFault:
-    """A fault of the kind `blow`, injected at `t` in wall seconds. `pids` has the workers that it hit, by slot."""
+    """A fault that was injected at `t` in wall seconds. `pids` has the workers that it hit, by slot."""
 
     kind: FaultKind
     t: float
@@ -53,7 +53,7 @@ class InjectedFault:
 
 
 def victims(fault_kind: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
-    """Return the slots (worker numbers) that a fault of the kind `fault_kind` hits.
+    """Return the slots (worker numbers) into which a fault of this kind is injected.
 
     Single victims change with each repetition; slot 0 is never hit alone.
     """
@@ -89,12 +89,12 @@ class RecoveryCost:
 
     injected_t: float
     slot: int  # the slowest survivor
-    recovered_t: float  # when it committed the next step that began after the blow; of a restart, the next new one
-    mttr_s: float  # from the blow to that; or the length of the pause
+    recovered_t: float  # when it committed the next step that began after the fault; of a restart, the next new one
+    mttr_s: float  # from the fault to that; or the length of the pause
     stall_s: float  # that less a healthy step
     cost_s: float | None = None  # by how much that commit is later than after healthy steps only; None: nobody survived
-    healthy_step_s: float  # median over the survivors' last steps before the blow
-    back_s: float | None  # from the blow to the first step that all who were replaced, or who joined, have a part in
+    healthy_step_s: float  # median over the survivors' last steps before the fault
+    back_s: float | None  # from the fault to the first step in which all replacements or new workers take part
     lost_s: float | None = None  # as `cost_s`, but of that step: it includes the transfer of the state
     phases_s: Mapping[str, float] = field(default_factory=dict)
 
@@ -116,9 +116,9 @@ def healthy_step_s(commits: Sequence[LoggedCommit], until: float, slots: Sequenc
 def first_commits_after(
     commits: Iterable[LoggedCommit], killed_t: float, slots: Sequence[int]
 ) -> list[LoggedCommit] | None:
-    """Return each survivor's first commit of an attempt that began after the kill; None while one is missing.
+    """Return each survivor's first committed step that began after the kill; None while one is missing.
 
-    `killed_t` is the time of the kill, and `slots` has the survivors.
+    `killed_t` is the time of the kill, and `slots` has the survivors' worker numbers.
 
     An older attempt does not count: it may still be completed by a reduction that was over before the kill.
     """
@@ -138,7 +138,7 @@ def first_new_commits(
 
 
 def _first_of_each_slot(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[LoggedCommit] | None:
-    """Return the first commit of each of the `slots`, in order of time; None if some slot has none."""
+    """Return the first committed step of each worker in `slots`, in order of time; None if one of them has none."""
     by_slot: dict[int, LoggedCommit] = {}
     for commit in commits:
         if commit.slot in slots:
@@ -216,7 +216,7 @@ def join_cost(commits: Sequence[LoggedCommit], started_t: float, workers: int) -
 
 START_TIMEOUT_S = 240.0
 STOP_TIMEOUT_S = 20.0
-POLL_S = 0.1  # between looks; the figures come from the workers' own stamps
+POLL_S = 0.1  # the figures come from the workers' own timestamps
 TAIL_BYTES = 2000
 MONITOR_INTERVAL_S = 0.05
 """How often torchrun looks at its workers; as in `elaswave launch`, and half of torchrun's default."""
@@ -345,7 +345,7 @@ def run_python(what: str, args: Sequence[str], timeout_s: float, cwd: Path | Non
 def torchrun_arguments(workers: int, *args: str, node_options: Sequence[str] = ()) -> list[str]:
     """Return the arguments of a torchrun that may restart its workers many times.
 
-    It runs a single node, unless `node_options` says otherwise.
+    It runs a single node, unless `node_options` has other rendezvous options.
     """
     return [
         *(node_options or ["--standalone"]),
@@ -373,6 +373,7 @@ class LoggedJob:
     fewest_warm_steps = 4  # where steps take seconds
 
     def __init__(self, config: Config, workers: int, program: str) -> None:
+        """Describe a job of `workers` workers that run the training `program`, without starting it."""
         self._config = config
         self._workers = workers
         self._program = program  # the name of the workers' program, see `train.program`
@@ -388,7 +389,7 @@ class LoggedJob:
         return self
 
     def start(self, processes: Processes, fault_kind: FaultKind) -> None:
-        """Start the job's processes, laid out so that a fault of the kind `fault_kind` can be injected later."""
+        """Start the job's processes, laid out so that a fault of this kind can be injected later."""
         raise NotImplementedError
 
     def _launch(
@@ -416,7 +417,7 @@ class LoggedJob:
         return True
 
     def inject(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
-        """Inject a fault of the kind `fault_kind` into the workers `pids`, or add a worker for a join; return its record."""
+        """Kill or stop the workers `pids` or their nodes, or add a worker for a join; return the fault's record."""
         if fault_kind is FaultKind.JOIN:
             started_t = time.time()
             self._add_worker(processes)

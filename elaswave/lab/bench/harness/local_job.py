@@ -1,4 +1,4 @@
-"""Whole jobs in miniature: real node services as threads, real workers forked from a warm process, real signals."""
+"""Whole jobs on one machine: real node services as threads, real workers from a fork server, and real signals."""
 
 import os
 import secrets
@@ -51,9 +51,8 @@ class Starter:
         """Start the fork server, which imports `modules` ahead. `variables` are added to every worker's environment."""
         worker_variables = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
         self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **worker_variables, **variables}
-        trainer = StartedScript(
-            ["-m", TRAINER_MODULE, "--config", os.devnull]
-        )  # without a config, the trainer's parser would print an error
+        # Without a config, the trainer's parser would print an error.
+        trainer = StartedScript(["-m", TRAINER_MODULE, "--config", os.devnull])
         self._server = self._start_server(trainer, [STACKS, *modules])
 
     def _start_server(self, script: StartedScript, modules: Sequence[str]) -> ForkServer:
@@ -63,7 +62,7 @@ class Starter:
         self._server.wait_for_imports()
 
     def start(self, args: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
-        """Run `python WORDS...`, and add what it prints to `log`. Raises BenchError when it can't be forked."""
+        """Run `python ARGS...`, and add what it prints to `log`. Raises BenchError when it can't be forked."""
         with log.open("ab") as output:
             environment = {**self._environment, **variables}
             process = self._server.fork(args, environment, output.fileno(), output.fileno())
@@ -90,13 +89,13 @@ class LocalJob:
         folder: Path,
         *,
         config: str = "",  # the settings as TOML
-        overrides: Sequence[str] = (),  # words of a command line that change them
+        overrides: Sequence[str] = (),  # arguments of a command line that change them
         workers: int = 4,
         guests: int = 0,  # so many of the workers have a node of their own each
         faults: str = "",  # a scenario as TOML; none when empty
         replace: bool = True,  # start dead workers again in `wait`, as a launcher would
         suspicion_s: float = 2.0,
-        module: str = TRAINER_MODULE,  # that every worker runs, with the config's words as its arguments
+        module: str = TRAINER_MODULE,  # that every worker runs, with the config and its overrides as arguments
         script: Sequence[str] = (),  # and its arguments, which every worker runs instead
         variables: Mapping[str, str] | None = None,  # of the workers
     ) -> None:
@@ -142,7 +141,7 @@ class LocalJob:
         )
 
     def start(self) -> None:
-        """Start the first node with its workers, and a further node for each of the `guests`."""
+        """Start the first node with its workers, and a further node for each worker that has one of its own."""
         self._starter.wait_for_imports()  # first, as the node's timeouts leave no time for imports
         self.service.start()
         for local_rank in range(self._workers - self._guests):
@@ -204,7 +203,7 @@ class LocalJob:
 
     @property
     def all_have_joined(self) -> bool:
-        """Whether every running worker is a member or a standby, in the view of every node that has a worker."""
+        """Whether every node with a worker sees all running workers, except standbys, as members of the job."""
         workers = self.running.keys() - self.standbys
         nodes = {self._nodes.get(local_rank, self.service) for local_rank in self.running.values()}
         views = [node.view for node in (self.service, *nodes)]
@@ -279,6 +278,7 @@ class LocalJob:
         return path.read_text(errors="replace")[-LOG_BYTES:] if path.exists() else ""
 
     def stop(self) -> None:
+        """Kill all workers that still run, reap them, and stop the node services."""
         for pid in self.running:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -305,6 +305,7 @@ def _node_service(
     min_nodes: int = 1,
     folder: Path | None = None,
 ) -> NodeService:
+    """Create the control service of one node on loopback, not yet started, which finds its job at `seed`."""
     return NodeService(
         run_id=run_id,
         secret=job_secret(run_id),

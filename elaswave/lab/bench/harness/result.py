@@ -93,7 +93,7 @@ class Target:
 def _target(
     sign: str, is_met: Callable[[float, float], bool], name: str, measurement: float | Spread | None, goal: float
 ) -> Target:
-    """Return a target that compares the measurement `measurement`, or its median, with `goal`; `sign` shows the comparison."""
+    """Return a target that compares the `measurement`, or its median, with `goal`; `sign` shows the comparison."""
     value = measurement.median if isinstance(measurement, Spread) else measurement
     return Target(name=name, value=value, goal=f"{sign} {goal:g}", met=value is not None and is_met(value, goal))
 
@@ -149,6 +149,7 @@ def better_direction(name: str, *, higher: str = "higher", lower: str = "lower",
 
 
 def machine() -> dict[str, Any]:
+    """Describe this machine for a result: its CPU, cores, memory, versions and load."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return {
@@ -162,9 +163,9 @@ def machine() -> dict[str, Any]:
     }
 
 
-def machine_text(machine_info: Mapping[str, Any]) -> str:
-    load = "/".join(map(str, machine_info["load_average"]))
-    return f"{machine_info['cpu']}, {machine_info['cores']} cores, {machine_info['memory_gib']} GiB, torch {machine_info['torch']}, load {load}."
+def machine_text(host: Mapping[str, Any]) -> str:
+    load = "/".join(map(str, host["load_average"]))
+    return f"{host['cpu']}, {host['cores']} cores, {host['memory_gib']} GiB, torch {host['torch']}, load {load}."
 
 
 def markdown_table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
@@ -172,7 +173,7 @@ def markdown_table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str
 
 
 def as_json(result: Result, machine_info: Mapping[str, Any]) -> str:
-    """Return the result as one line of JSON, with `machine_info`, the description of the `machine` that measured it."""
+    """Return the result as one line of JSON, with the description of the `machine` that measured it."""
     values = asdict(result)
     medians = {name: values.median for name, values in result.ratios.items()}
     values |= {"machine": machine_info, "ratios": medians, "ratio_spreads": values["ratios"]}
@@ -233,6 +234,7 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], le
 
 
 def _figures_table(result: Result) -> Table:
+    """Build a table with a row for each contender and metric: its median and range, and which direction is better."""
     table = _table(f"{result.bench}: median [min .. max]", ("contender", "what", "value", "better", "n"), [], left=2)
     for name, metrics in result.contenders.items():
         for metric, values in metrics.items():
@@ -299,9 +301,11 @@ class Progress:
     """
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
+        """Create a reporter of progress that prints nothing until `begin`."""
         self._clock = clock
         self._out: TextIO | None = None
-        # `_rate_limit_s` limits the rate of lines: each one advances it by `EVERY_S`, and it can't pass the present time.
+        # `_rate_limit_s` limits the rate of lines: each one advances it by `EVERY_S`, and it can't pass the present
+        # time.
         self._begun_s = self._rate_limit_s = 0.0
         self.latest = ""  # the last message, even if it wasn't printed
         self.num_reports = 0
@@ -318,7 +322,7 @@ class Progress:
         self._out = self.partial_result = None
 
     def report(self, message: str, *, always: bool = False) -> None:
-        """Print what is done next, unless there have been too many lines lately."""
+        """Print a progress message with the elapsed time, unless there have been too many lines lately."""
         self.latest = message
         self.num_reports += 1
         now = self._clock.monotonic()

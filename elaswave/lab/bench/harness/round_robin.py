@@ -37,9 +37,8 @@ class BenchTrainer(Protocol):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contender:
     service: Service  # what must run beside the workers, and yields their environment
-    start: Callable[
-        [int], BenchTrainer
-    ]  # makes a worker by its index, ready for its first step, in a process of its own
+    # Makes a worker by its index, ready for its first step, in a process of its own.
+    start: Callable[[int], BenchTrainer]
 
 
 def time_round_robin(
@@ -52,9 +51,10 @@ def time_round_robin(
 ) -> dict[str, dict[str, list[float]]]:
     """Time all contenders' jobs, each for one block of steps per repetition; call it before this process has threads.
 
-    `steps` are per block, after `WARM_UP_STEPS` that are not counted. `make_result` makes figures if the bench is stopped
-    early, of the contenders that have had a turn. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms` of a
-    step, and the mean over workers of what else they tell. Raises BenchError, which names the contender that failed.
+    `steps` are per block, after `WARM_UP_STEPS` that are not counted. `make_result` makes figures if the bench is
+    stopped early, of the contenders that have had a turn. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms`
+    of a step, and the mean over workers of their other figures. Raises BenchError, which names the contender that
+    failed.
     """
     from elaswave.launch.worker.late_compiler import import_compiler
 
@@ -64,9 +64,9 @@ def time_round_robin(
     measured: dict[str, dict[str, list[float]]] = {name: {} for name in names}
 
     def on_exchange(values: list[Any]) -> None:
-        """Report progress, or store the laps that the workers have exchanged.
+        """Report progress, or store the timings that the workers have exchanged.
 
-        Only one contender's workers send a value: what they are about to do, or their laps.
+        Only one contender's workers send a value: what they are about to do, or their timings.
         """
         sent = {rank: value for rank, value in enumerate(values) if value is not None}
         name = names[min(sent) // workers]
@@ -114,7 +114,7 @@ def _run_blocks(
 ) -> None:
     """Start this rank's trainer in its turn, then compute a timed block in its turn of each repetition.
 
-    `contender_index` is the number of this rank's contender among `num_contenders` contenders. While the others compute, this rank waits.
+    The contenders take turns in a random order. While the others compute, this rank waits.
     """
     for _ in range(contender_index):  # one job starts after the other
         process.barrier()
@@ -141,7 +141,7 @@ def _time_block(trainer: BenchTrainer, steps: int) -> BlockTiming:
 
 
 def merge_timings(timings: Sequence[BlockTiming]) -> dict[str, float]:
-    """Merge the laps of a contender's workers into one: the maximum of `step_ms`, and the mean of other metrics."""
+    """Merge the timings of a contender's workers into one: the maximum of `step_ms`, and the mean of other metrics."""
     by_metric = {
         metric: [value for timing in timings if (value := timing[metric]) is not None] for metric in timings[0]
     }

@@ -55,9 +55,10 @@ def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
 
 
 class StepProfiler:
-    """A meter of instructions or processor time for each part of a step. It counts nothing before `begin`."""
+    """A profiler of instructions or processor time for each part of a step. It counts nothing before `begin`."""
 
     def __init__(self) -> None:
+        """Create a profiler with a count of zero for each part of a step. `begin` chooses what it counts."""
         self._count: Callable[[], int] = lambda: 0
         self._counts = dict.fromkeys(PARTS, 0)
         self._part = REST
@@ -83,7 +84,7 @@ class StepProfiler:
         self._last_reading = now
 
     def attach(self, member: Any) -> None:
-        """Patch a job's member, so that each point of a step that it reaches begins the matching part."""
+        """Patch `member.reach`, with which a worker marks the parts of a step, so that it also switches the counter."""
         if not self._unit:
             return
         reach = member.reach

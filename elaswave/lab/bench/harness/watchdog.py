@@ -12,8 +12,8 @@ from elaswave.errors import BenchError
 from elaswave.lab.bench.harness.result import Progress
 
 CHECK_S = 10.0
-IDLE_CHECKS_MAX = 12  # in a row without a movement
-# Between two looks, heartbeats and polling stay below these.
+IDLE_CHECKS_MAX = 12  # in a row without progress
+# Between two checks, heartbeats and polling stay below these.
 CPU_OF_ONE_S = 0.5
 CPU_OF_ALL_S = 5.0
 IO_BYTES = 1 << 20
@@ -48,7 +48,7 @@ def _usages_from(pid: int) -> dict[int, Usage]:
 
 @contextmanager
 def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
-    """Raise BenchError in the main thread, wherever it waits, if the bench stands still within this context.
+    """Raise BenchError in the main thread, wherever it waits, if the bench hangs within this context.
 
     An alarm signal does that, as benches fork and must have no threads.
 
@@ -62,7 +62,7 @@ def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
     idle_checks = 0
 
     def check(*_: object) -> None:
-        """Check for movement at each alarm, and raise BenchError after every `IDLE_CHECKS_MAX` checks in a row without any."""
+        """Check for progress at each alarm, and raise BenchError after every `IDLE_CHECKS_MAX` checks without any."""
         nonlocal usages, num_reports, idle_checks
         before = usages
         usages = _usages_from(os.getpid())

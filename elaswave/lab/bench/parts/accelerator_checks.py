@@ -64,7 +64,7 @@ CONTENDERS = (PLAIN, LOOP, LAYERS)
 OVERLAP = "overlap of copying and reducing, 1 = the shorter is hidden"
 UNALIGNED = "4 bytes further on"
 SHIFTS = {UNALIGNED: 1, "256 bytes further on": 64}  # elements of float32
-SMALL = "small"  # the size for a device that is only pretended
+SMALL = "small"  # the size for a simulated device
 STEP_TIME_PREFIX = "step_ms"
 
 
@@ -319,7 +319,7 @@ def _custom_loop_steps(config: Config, job: Job) -> Iterator[Any]:
 
 
 def _pipeline_steps(config: Config, job: Job) -> Iterator[Any]:
-    """Train with the layer engine of an ElasWave job, and yield after each attempt at a step."""
+    """Train with the pipeline engine of an ElasWave job, and yield after each attempt at a step."""
     model = job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
     return pipeline_steps(job, model, job.shard(optimizer_maker(config.optimizer), model))
 
@@ -340,7 +340,7 @@ STEPS = 30
 BATCHES = 2  # of each rank in a step of the Trainer
 TRAINERS = {"trainer": None, "zero": {"zero_optimization": {"stage": 3}}}  # kinds of jobs, and their DeepSpeed configs
 REPLACEMENT_TIMEOUT_S = 40.0  # timeout for a lost worker to be replaced
-GROUP_FORMING_S = 0.5  # time that a step leaves for a process group to form
+GROUP_FORMING_S = 0.5  # pause after a step, in which a process group can form
 
 
 class PaddedImageClassifier(nn.Module):
@@ -353,6 +353,7 @@ class PaddedImageClassifier(nn.Module):
         self.classify = nn.Linear(64, 10)
 
     def forward(self, pictures: torch.Tensor, sizes: torch.Tensor) -> torch.Tensor:
+        """Classify a batch of images; attention sees only the first `sizes` patches of each."""
         x = self.convolve(pictures).flatten(2).transpose(1, 2)
         query, key, value = self.attend(x).view(*x.shape[:2], 3, 4, 16).permute(2, 0, 3, 1, 4)
         mask = torch.arange(x.shape[1], device=x.device) < sizes[:, None, None, None]

@@ -1,4 +1,4 @@
-"""The part of `accelerator` that times a sharded model beside plain FSDP2; importing this makes a job sharded."""
+"""The part of `accelerator` that times a sharded model against plain FSDP2; importing this makes a job sharded."""
 
 import os
 from collections.abc import Iterable, Iterator

@@ -1,4 +1,4 @@
-"""Jobs of `accelerator` that strain what only a GPU has: the depth of its streams, its memory, and NCCL's patience."""
+"""Stress tests of `accelerator` for what only a GPU has: deep stream queues, full memory, and NCCL's timeouts."""
 
 import os
 import signal
@@ -25,19 +25,19 @@ LAUNCHES = 1500  # in a backward pass; a stream takes about 1,000
 HEAD_START_S = 1.0  # for the others, to come to their last backward pass
 SLEEP_S = 35.0  # more than any timeout of one operation
 USED_SHARE = 0.95  # of the device's memory
-SMALL_BYTES = 16 << 20  # in place of gigabytes, on a device that is only pretended
+SMALL_BYTES = 16 << 20  # in place of gigabytes, on a simulated device
 KILL = "a worker is killed inside backward, with 1,500 launches in flight"
 KILL_WHEN_FULL = "the same with 95 % of the memory in use"
 SLEEP = "a worker sleeps 35 s in its last batch"
 STRESS_FAULTS = {"backward": (KILL, KILL_WHEN_FULL), "sleep": (SLEEP,)}
-"""The strains that happen in each kind of job, one after the other. Each leaves a file of its name in the present
+"""The faults that are injected in each kind of job, one after the other. Each leaves a file of its name in the present
 folder."""
 
 
 def stress_loop(config: Config, faults: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:
-    """Train a small model while the `faults`, faults named in `STRESS_FAULTS`, happen one after the other.
+    """Train a small model, and inject the `faults`, named in `STRESS_FAULTS`, one after the other.
 
-    Yields the job after each step. The strains change no bit of the result.
+    Yields the job after each step. The faults change no bit of the result.
     """
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
@@ -55,7 +55,7 @@ def stress_loop(config: Config, faults: Iterable[str], workers: int, *, small: b
 def _next_fault(job: Job, faults: Iterable[str], workers: int) -> str:
     """Return the next fault of `faults` that has not happened yet, or "" if none is to happen in this step.
 
-    A fault is due only when all workers compute and a process group carried their last step.
+    A fault is due only when all workers compute and their last step has used a process group.
     """
     if this_worker.is_replaying or len(loop_of(job).workers.ids) < workers:
         return ""
@@ -92,7 +92,7 @@ def _is_last_batch(job: Job, step: Any) -> bool:
 
 
 def _inject(fault: str) -> None:
-    """Inject the fault `fault`: sleep, or kill this worker. A file of that name keeps it from happening twice."""
+    """Inject a fault: sleep, or kill this worker. A file of the fault's name keeps it from happening twice."""
     if Path(fault).exists():  # a batch may be computed twice
         return
     time.sleep(SLEEP_S if fault == SLEEP else HEAD_START_S)

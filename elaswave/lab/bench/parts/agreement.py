@@ -1,6 +1,6 @@
 """Measures what `simulator.agreement` assumes: the processor time of a member that merges its children's reports.
 
-The links are real, over TCP. Each member sends what a whole subtree of a larger job would.
+The connections are real, over TCP. Each member sends what a whole subtree of a larger job would.
 """
 
 import time
@@ -31,9 +31,9 @@ def measure() -> dict[str, float]:
 
 
 def _time_on_rank(process: ForkedRank) -> list[float]:
-    """Connect one forked rank to the others over TCP, and return an agreement's median CPU seconds for each subtree.
+    """Connect one forked rank to the others over TCP, and return the median CPU seconds of their report exchange.
 
-    The subtrees have the sizes in `SUBTREES`.
+    There is one figure for each size in `SUBTREES`, the number of workers that a rank reports for.
     """
     meshes.BUSY_S = 0.0  # polling would count as work
     mesh = world(process, Transport.TCP)

@@ -130,10 +130,10 @@ class RebuildTimer:
         self._numbers = count(1)  # unique numbers for mesh epochs and store prefixes
 
     def run(self, repetitions: int) -> dict[str, list[tuple[float, float, float]]]:
-        """Time every way of repair, and return the laps of each contender.
+        """Time every way of repair, and return the timings of each contender.
 
-        A lap has the seconds to repair groups and use them, the seconds to use all other groups, and the CPU seconds of
-        the former.
+        A timing has the seconds to repair groups and use them, the seconds to use all other groups, and the CPU seconds
+        of the former.
         """
         for name in self.meshes:
             self._prepare_edit(name, self.groups)()
@@ -146,7 +146,7 @@ class RebuildTimer:
         return {name: timings[-repetitions:] for name, timings in self.timings.items()}
 
     def _time_repair(self, name: str, repair: Callable[[], AllReduce]) -> None:
-        """Time one repair with the first use of the repaired groups, then the use of the others, as a lap of `name`.
+        """Time one repair of the process groups with their first all-reduce, then an all-reduce in the other groups.
 
         `repair` returns a function that all-reduces in a group. All ranks call this; the lost one only waits. Raises
         BenchError if a sum is wrong.
@@ -176,7 +176,7 @@ class RebuildTimer:
                 raise BenchError(f"{name}: the sum in group {group} is wrong: {float(tensors[group][0])}")
 
     def _delayed_barrier(self) -> float:
-        """Pause briefly, then meet the other ranks.
+        """Pause briefly, then wait at a barrier with the other ranks.
 
         Without the pause, ranks that are done would wake the parent, which takes CPU time from ranks that are still
         timed.
@@ -212,7 +212,7 @@ class RebuildTimer:
         self.process.barrier()
 
     def _prepare_edit(self, name: str, groups: Groups) -> Callable[[], None]:
-        """Return a call that edits the mesh to these groups in the next epoch, with its arguments computed ahead."""
+        """Return a call that reconfigures our communicator in place to these groups, with its arguments prepared."""
         members = {member for group in groups.values() for member in group}
         specs = {
             group: GroupSpec(tuple(map(worker_id, ranks)))
@@ -223,7 +223,7 @@ class RebuildTimer:
         return partial(self.meshes[name].edit, next(self._numbers), addresses, specs)
 
     def _time_edit(self, name: str) -> None:
-        """Time an edit of the mesh that removes the lost rank, then add that rank again for the next lap."""
+        """Time the in-place removal of the failed rank from our communicator, then add it again for the next round."""
         communicator = self.meshes[name]
         shrink = self._prepare_edit(name, self.survivors)
 
@@ -274,9 +274,8 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
     with socket.create_server((LOOPBACK, 0)) as listener:
         survivors = run_ranks(size, lambda process: RebuildTimer(process, listener).run(repetitions), timeout_s)[:-1]
     for name in CONTENDERS:
-        repaired, others, cpu = np.moveaxis(
-            1e3 * np.array([timings[name] for timings in survivors]), 2, 0
-        )  # (ranks, laps)
+        # Each of the three is (ranks, repetitions).
+        repaired, others, cpu = np.moveaxis(1e3 * np.array([timings[name] for timings in survivors]), 2, 0)
         measured[name] = {
             "recovered_ms": repaired.max(0).tolist(),
             "every_group_used_ms": (repaired.max(0) + others.max(0)).tolist(),
@@ -286,7 +285,7 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
 
 
 def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
-    """Return each contender's time relative to the edit's: to repair the groups, and until every group was used."""
+    """Return the time of each rebuild of process groups, relative to the in-place edit of our communicator."""
     repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
     repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
     ratios = {

@@ -29,6 +29,7 @@ class ElasWaveJob(LoggedJob):
     fewest_warm_steps = 9  # steps 1, 2, 4 and 8 have extra checks: they are neither typical, nor a cost of the fault
 
     def __init__(self, config: Config, workers: int, program: str) -> None:
+        """Describe a job under ElasWave whose workers run the training `program`, without starting it."""
         super().__init__(config, workers, program)
         self._rendezvous = list[str]()
         self._nodes = 1
@@ -36,7 +37,7 @@ class ElasWaveJob(LoggedJob):
         self._num_ready_standbys = 0  # how many standbys have become ready
 
     def start(self, processes: Processes, fault_kind: FaultKind) -> None:
-        """Start the job on one torchrun, or on two if the coming fault `fault_kind` kills a whole node."""
+        """Start the job on one torchrun, or on two if the fault to be injected kills a whole node."""
         half = self._workers // 2
         self._nodes = 2 if fault_kind in jobs.NODE_FAULTS else 1
         counts = [half, self._workers - half] if self._nodes > 1 else [self._workers]
@@ -51,9 +52,10 @@ class ElasWaveJob(LoggedJob):
         self._launch(processes, f"torchrun-{number}", workers, self._rendezvous, variables)
 
     def _observe(self, event: RawEvent) -> None:
-        """Count standbys that become ready, and record commits, marking steps with extra checks as not typical.
+        """Record a job's event: count standbys that become ready, and note commits and whether they had extra checks.
 
-        A rank's first commit in a new view counts as begun at its end, so that it can be the first step after a fault.
+        A rank's first commit after a change of membership counts as begun at its end, so that it can be the first step
+        after a fault.
         """
         self._num_ready_standbys += event["kind"] == Kind.SPARE and event["what"] == "ready"
         if event["kind"] == Kind.STEP_COMMITTED:
@@ -68,7 +70,7 @@ class ElasWaveJob(LoggedJob):
         return self._num_ready_standbys >= self._nodes * self._config.elasticity.spares
 
     def inject(self, processes: Processes, fault_kind: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
-        """Inject the fault, after writing it to the run's events, so that the run's report knows when it struck."""
+        """Inject the fault, after writing it to the run's events, so that the run's report knows its time."""
         recorder = Recorder((JsonlSink(self.folder, node_id="bench"),))
         step = max(commit.step for commit in self.commits()) + 1
         for slot, pid in pids.items():
@@ -116,7 +118,7 @@ class RestartJob(LoggedJob):
         self._worker_options["every_steps"] = SAVED_EVERY * every_steps if program == "deepspeed" else every_steps
 
     def start(self, processes: Processes, fault_kind: FaultKind) -> None:
-        """Start the job with the nodes, rendezvous and collective timeout that the coming fault `fault_kind` calls for."""
+        """Start the job with the nodes, rendezvous and collective timeout that the fault to be injected needs."""
         self._read_events_from(processes.folder)
         self._worker_options["timeout_ms"] = 1000 * (HANG_S if fault_kind is FaultKind.HANG else COLLECTIVE_S)
         nodes = 2 if fault_kind in jobs.NODE_FAULTS else 1
@@ -132,6 +134,7 @@ class RestartJob(LoggedJob):
             self._start_node(processes, number, self._workers // nodes)
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
+        """Start the torchrun of node `number`, with `workers` workers and a new store for each restart."""
         options = list(self._rendezvous)
         if options:  # pin the store to node 0: no agent survives the death of its host
             options.append(f"--rdzv-conf=last_call_timeout=2,keep_alive_interval=1,is_host={int(number == 0)}")
@@ -318,9 +321,9 @@ class RecoveryContender:
     description: str  # a sentence for the reader of the figures
     make: Callable[[Config, int, int], LoggedJob]  # from config, workers, and steps between checkpoints
     needs: str = ""
-    baseline: str = ELASWAVE  # which of ours a rival is set beside
-    min_slowdown: float = 0.0  # as long it should take at least
-    unsupported: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
+    baseline: str = ELASWAVE  # the contender of ours that a rival is compared with
+    min_slowdown: float = 0.0  # the least ratio of its recovery time to the baseline's that is aimed for
+    unsupported: Mapping[FaultKind, str] = field(default_factory=dict)  # faults that it can't recover from, and why
     state_bytes: Callable[[int], float] = lambda workers: STATE_BYTES
     """Returns one worker's bytes of state per parameter, given the number of workers; without its snapshots of
     others."""
@@ -368,26 +371,26 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
     LOOP: RecoveryContender(
-        description="a training loop of one's own under stock torchrun: survivors compute the rest of the step that was "
-        "hit; a standby takes over",
+        description="a training loop of one's own under stock torchrun: survivors compute the rest of the step that "
+        "was hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "loop"),
     ),
     SHARDED: RecoveryContender(
-        description="a training loop of one's own whose model FSDP2 has sharded: survivors reshard its state and repeat the "
-        "step that was hit; a standby takes over",
+        description="a training loop of one's own whose model FSDP2 has sharded: survivors reshard its state and "
+        "repeat the step that was hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded"),
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     f"{SHARDED}, as on GPUs": RecoveryContender(
-        description=f"as {SHARDED}, without the paths that only CPUs take: the standby shards its model only when it has a "
-        "rank, survivors reshard twice, and all compute in the check of its first batch",
+        description=f"as {SHARDED}, without the paths that only CPUs take: the standby shards its model only when it "
+        "has a rank, survivors reshard twice, and all compute in the check of its first batch",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded-as-on-gpus"),
         baseline=SHARDED,
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     TORCHFT: RecoveryContender(
-        description="the other replicas continue without the failed one, which torchrun starts again; default settings: a "
-        "replica counts as dead after 5 s",
+        description="the other replicas continue without the failed one, which torchrun starts again; default "
+        "settings: a replica counts as dead after 5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=5000, heartbeat_ms=100, tick_ms=100),
         needs="torchft",
         min_slowdown=20,
@@ -399,8 +402,8 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         min_slowdown=2,
     ),
     RESTART: RecoveryContender(
-        description="torchrun ends all workers and starts them again; they load the newest checkpoint from disk, which is of "
-        "the last step unless --checkpoint-steps says otherwise",
+        description="torchrun ends all workers and starts them again; they load the newest checkpoint from disk, which "
+        "is of the last step unless --checkpoint-steps says otherwise",
         make=RestartJob,
         min_slowdown=50,
     ),
@@ -413,15 +416,15 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         ),
     ),
     FSDP: RecoveryContender(
-        description="torchrun ends all workers of plain FSDP2 and starts them again; they load torch's newest distributed "
-        "checkpoint, which is as old as that of torchrun restart",
+        description="torchrun ends all workers of plain FSDP2 and starts them again; they load torch's newest "
+        "distributed checkpoint, which is as old as that of torchrun restart",
         make=partial(RestartJob, program="fsdp"),
         baseline=SHARDED,
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     DEEPSPEED: RecoveryContender(
-        description="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint from "
-        f"disk, which is at most {SAVED_EVERY} times --checkpoint-steps old",
+        description="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint "
+        f"from disk, which is at most {SAVED_EVERY} times --checkpoint-steps old",
         make=partial(RestartJob, program="deepspeed"),
         needs="deepspeed",
         baseline=KEPT,
@@ -429,8 +432,8 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         unsupported=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
     ),
     UNIVERSAL: RecoveryContender(
-        description="fewer workers continue: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
-        "one, and torchrun starts stock engines that load it",
+        description="fewer workers continue: the job is ended at once, DeepSpeed converts the same checkpoint to a "
+        "universal one, and torchrun starts stock engines that load it",
         make=UniversalJob,
         needs="deepspeed",
         baseline=KEPT,
@@ -438,8 +441,8 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         unsupported={FaultKind.JOIN: "a job that is under way does not take anybody in"},
     ),
     KEPT: RecoveryContender(
-        description="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes and "
-        "build the engine anew in them, with the state of the last step from memory; a standby takes over",
+        description="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes "
+        "and build the engine anew in them, with the state of the last step from memory; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "engine"),
         needs="deepspeed",
     ),

@@ -1,4 +1,4 @@
-"""A part of `paper`: what the abstract claims, and which figure of which bench stands beside it."""
+"""A part of `paper`: what the abstract claims, and which figure of which bench is compared with it."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -242,6 +242,7 @@ class _TimestampedReceive(PendingMessage):
     __slots__ = ("buffer", "inner", "tensor")
 
     def __init__(self, tensor: torch.Tensor, buffer: torch.Tensor, inner: PendingMessage) -> None:
+        """Wrap the pending receive `inner`, which fills `buffer` with the bytes of `tensor` and the sender's time."""
         super().__init__(inner.peer)
         self.tensor = tensor
         self.buffer = buffer

@@ -93,6 +93,7 @@ class ForkedJob(LoggedJob):
         self._starter = starter
 
     def start(self, processes: Processes, fault_kind: FaultKind) -> None:
+        """Start the job's workers from the fork server; they end when `processes` is closed."""
         self._read_events_from(processes.folder / "job")
         config = config_toml(self._config.model_dump(mode="json"))
         job = LocalJob(self._starter, self.folder, config=config, workers=self._workers, module=__name__)
@@ -177,7 +178,7 @@ def _train(config: Config) -> None:
 
 
 def _follow_clock(governor: Governor) -> None:
-    """Make the layers' time follow the governor's clock, and nothing else of a pass.
+    """Make the layers' sleep follow the GPU frequency that the DVFS governor sets, and slow down nothing else.
 
     The throttle would also stretch Python's time and the waits for a core, and only for the contender with DVFS.
     """

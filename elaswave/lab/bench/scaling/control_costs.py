@@ -1,6 +1,6 @@
 """Measures what failures cost the coordinator by the number of ranks, and whether healthy workers are expelled.
 
-The jobs are those of `light_nodes`.
+The jobs are those of `simulated_workers`.
 
 Much of the coordinator's processor time is for heartbeats: 0.13 of a core with 128 nodes, and 0.44 with 512. A new
 coordinator waits one and a half leases for the old one; with 512 nodes, that failover takes it 14 s of processor time.
@@ -39,7 +39,7 @@ def duration_s(ranks: int) -> float:
 def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[str, float]]:
     """Put a job of `ranks` simulated workers through each case, such as a dead node; return the coordinator's costs.
 
-    The job is one of `light_nodes`, and the cases follow one another in it.
+    The job is one of `simulated_workers`, and the cases follow one another in it.
     """
     lease_s = CROWDED_LEASE_S if ranks // PER_NODE > CROWDED_NODES else Timeouts().suspicion_s
     args = ["-m", simulated_workers.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]

@@ -1,7 +1,7 @@
 """A part of `growth`: the time of a resume, and of a replacement without a standby, early and late in a run.
 
-Each is timed from the command, or from the SIGKILL, to the end of the first new step, beside the library's own resume
-under torchrun.
+Each is timed from the command, or from the SIGKILL, to the end of the first new step, and compared with the library's
+own resume under torchrun.
 """
 
 import math
@@ -40,7 +40,7 @@ def contender_name(front_end: str, step: int) -> str:
 
 
 def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
-    """Train a front end's script with and without ElasWave, to write the checkpoints that `measure` resumes from.
+    """Train a framework's script with and without ElasWave, to write the checkpoints that `measure` resumes from.
 
     There is a checkpoint for each of the `steps`, in `folder`.
     """

@@ -1,7 +1,10 @@
-"""A job of real node services, each in its own process and connected by TCP, whose workers are only their messages.
+"""A job of real node services, each in its own process and connected by TCP, whose workers are simulated.
 
-`python -m elaswave.lab.bench.scaling.simulated_workers RANKS PER_NODE LEASE_S CASE...` prints the figures of each case as JSON.
-Workers complain as if each had a link to every other one, which is the worst case for the coordinator.
+This prints the figures of each case as JSON:
+
+    python -m elaswave.lab.bench.scaling.simulated_workers RANKS PER_NODE LEASE_S CASE...
+
+Workers report failures as if each were connected to every other one, which is the worst case for the coordinator.
 """
 
 import gc
@@ -117,7 +120,7 @@ class SimulatedNode(NodeService):
         core.workers.on_message(now, worker_id, msg.Join(address=address, versions=FACTS, resumes=True))
 
     def _wait_for_events(self, core: NodeCore) -> None:
-        """Play the simulated workers once per heartbeat, wait for events as a real node does, and publish the figures.
+        """Send the simulated workers' heartbeats, wait for events as a real node does, and publish the figures.
 
         The figures go to this node's row of the memory that it shares with the bench.
         """
@@ -127,9 +130,8 @@ class SimulatedNode(NodeService):
             self._send_worker_messages(core, now)
             self._tick_at = now
         elif not self._may_coordinate:
-            self._tick_at = (
-                self._next_heartbeat_at + 1e-3
-            )  # hundreds of nodes share a core, so these tick once in a heartbeat
+            # Hundreds of nodes share a core, so these tick once in a heartbeat.
+            self._tick_at = self._next_heartbeat_at + 1e-3
         super()._wait_for_events(core)
         self._row[Column.MEMBERS] = len(core.view.members) if core.view else 0
         if core.coordinator is not None:
@@ -137,7 +139,7 @@ class SimulatedNode(NodeService):
             self._row[Column.CPU_S] = time.process_time()
 
     def _send_worker_messages(self, core: NodeCore, now: float) -> None:
-        """Send every local worker's heartbeat, and its complaints about dead workers and about a busy rank 0."""
+        """Send each simulated worker's heartbeat, and its reports of dead peers and of waiting for a busy rank 0."""
         messages: list[msg.Suspect | msg.Await] = []
         dead = range(int(self._row[Column.DEAD_START]), int(self._row[Column.DEAD_STOP]))
         if dead and dead != self._dead:
@@ -159,7 +161,7 @@ class SimulatedNode(NodeService):
         """Carry out a node's action, except kills, and count expelled workers and messages to other nodes."""
         match action:
             case Kill():
-                return  # a light worker has no process
+                return  # a simulated worker has no process
             case ToWorker(_, msg.Turned()):
                 self._row[Column.EXPELLED] += 1
             case ToPeer(_, message) if not isinstance(message, msg.Pulse):
@@ -168,7 +170,7 @@ class SimulatedNode(NodeService):
 
 
 class SimulatedJob:
-    """A job of light nodes, each in a forked process.
+    """A job of nodes with simulated workers, each in a forked process.
 
     It needs five nodes for all cases. As it forks, its process must have no other threads.
     """
@@ -192,13 +194,14 @@ class SimulatedJob:
             self._seed = listener.getsockname()
 
     def close(self) -> None:
+        """Kill all node processes, and reap them."""
         for pid in self._pids.values():
             os.kill(pid, signal.SIGKILL)
         for pid in self._pids.values():
             os.waitpid(pid, 0)
 
     def measure(self, case: Case) -> dict[str, float]:
-        """Cause a case, and return the coordinator's costs and the seconds until all nodes have the new view."""
+        """Trigger a case, such as a dead node; return the coordinator's costs, and the time until all nodes agree."""
         before = self._totals()
         began = time.monotonic()
         self._trigger(case)
@@ -224,6 +227,7 @@ class SimulatedJob:
         return any(self._table.column(Column.EXPELLED)) or all(members[node] == self._members for node in self._pids)
 
     def _wait(self, case: Case, is_done: Callable[[], object]) -> None:
+        """Poll until `is_done` returns true. Raises BenchError, which names the case, if that takes too long."""
         deadline = Deadline(TIMEOUT_S)
         while not is_done():
             if deadline.passed():
@@ -295,6 +299,7 @@ class SimulatedJob:
 
 
 def main(ranks: str, per_node: str, lease_s: str, *cases: str) -> None:
+    """Run a job of simulated workers through these cases, such as a dead node, and print a line of JSON for each."""
     gc.freeze()  # as an agent does
     with (
         tempfile.TemporaryDirectory(prefix="elaswave-light-") as folder,

@@ -1,6 +1,7 @@
-"""A part of `growth`: what real workers send in a step, and how many links they have after a kill, by their number.
+"""A part of `growth`: the messages of real workers in a step, and their connections after a kill, by job size.
 
-They take the path of GPUs: a process group carries gradients and weights, here gloo's, and links go through TCP.
+They take the path of GPUs: a process group carries gradients and weights, here gloo's, and the built-in transport uses
+TCP.
 """
 
 import json
@@ -57,9 +58,8 @@ class Meter:
         self._path = meter_path()
         self._counts = Counter(messages=0, report_bytes=0)
         self._peers = set[str]()
-        torch_group.POLL_S = POLL_S_PER_WORKER * int(
-            os.environ["WORLD_SIZE"]
-        )  # many workers on few cores poll less often
+        # Many workers on few cores poll less often.
+        torch_group.POLL_S = POLL_S_PER_WORKER * int(os.environ["WORLD_SIZE"])
         send = Link.send
         on_frame = Inbox.on_frame
 
@@ -75,12 +75,13 @@ class Meter:
         Inbox.on_frame = counted_frame  # pyrefly: ignore [bad-assignment]
 
     def _count(self, link: Link, kind: int, num_bytes: int) -> None:
-        """Note the link's peer, and count one message unless it only tells the epoch. Only reports count with bytes."""
+        """Note the peer, and count a message unless it only announces the epoch. Bytes count only for reports."""
         self._peers.add(link.peer)
         if kind != FrameKind.EPOCH:  # those depend on how long workers wait for a core
             self._counts.update(messages=1, report_bytes=num_bytes * (kind == FrameKind.NOTE))
 
     def on_step_committed(self, event: Row) -> None:
+        """Append the step's digest, loss and message counts to this worker's file, and reset the counts."""
         of_step = {name: event.get(name) for name in ("step", "digest", "loss", "collectives")}
         with self._path.open("a") as file:
             file.write(json.dumps({**of_step, **self._counts, "links": len(self._peers)}) + "\n")

@@ -1,4 +1,4 @@
-"""The script of `worker_costs`: a small perceptron, with whole weights, shards, or replicas of shards.
+"""The script of `worker_costs`: a small perceptron, unsharded, with FSDP2, or with HSDP.
 
 Arguments: KIND BATCHES STEPS LAYERS [SETTING...]
 """
@@ -19,6 +19,7 @@ SHARDS = 4  # of a replica
 
 
 def main() -> None:
+    """Train the perceptron as one worker of an ElasWave job, with the sharding and sizes from the command line."""
     kind = sys.argv[1]
     batches_per_step, steps, layers = map(int, sys.argv[2:5])
     torch.manual_seed(0)

@@ -38,6 +38,7 @@ class NextTokens(nn.Module):
     """
 
     def __init__(self, name: str) -> None:
+        """Load pretrained GPT-2, with LoRA adapters if `name` is `LORA`, and turn its dropout off."""
         from peft import LoraConfig, get_peft_model
         from transformers import GPT2LMHeadModel, logging
 
@@ -54,6 +55,7 @@ class NextTokens(nn.Module):
         return self.model(input_ids=tokens[None], use_cache=False).logits[0]
 
     def shard(self) -> Any:
+        """Shard each transformer block and then the whole model with FSDP2, and return the model."""
         warnings.filterwarnings("ignore", message="FSDP2-wrapped module .* returned a view")
         for block in self._blocks:
             fully_shard(block)

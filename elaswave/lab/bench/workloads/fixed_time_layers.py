@@ -36,7 +36,7 @@ DEVICE = Device()  # of this process
 
 
 class Blocks:
-    """A model of paced layers with attention and a feed-forward network; each position predicts the next vector.
+    """A model of fixed-time layers with attention and a feed-forward network; each position predicts the next vector.
 
     A layer has 12 * width^2 parameters, without biases, so that its shards can be equal. Its forward takes `layer_s` at
     least, and its backward pass twice that.
@@ -103,6 +103,7 @@ class FixedTimeLinear(FixedTimeLayer):
 
 class PacedBlock(FixedTimeLayer):
     def __init__(self, width: int, layer_s: float) -> None:
+        """Create the linear layers of a transformer block whose forward pass takes at least `layer_s` seconds."""
         super().__init__(layer_s, backward=2)
         self.attend = nn.Linear(width, 3 * width, bias=False)
         self.project = nn.Linear(width, width, bias=False)
@@ -110,6 +111,7 @@ class PacedBlock(FixedTimeLayer):
         self.narrow = nn.Linear(4 * width, width, bias=False)
 
     def compute(self, x: torch.Tensor) -> torch.Tensor:
+        """Apply a pre-norm transformer block: causal self-attention, and then a feed-forward network."""
         batch, sequence, width = x.shape
         query, key, value = (
             part.view(batch, sequence, HEADS, width // HEADS).transpose(1, 2)
@@ -180,7 +182,7 @@ class OnDevice(Blocks):
     """
 
     def __init__(self, config: Model, *, backward: int = 2) -> None:
-        """Set up the paced layers, whose backward pass takes `backward` times a forward, and handle `HALF_SPEED`."""
+        """Set up fixed-time layers, whose backward pass takes `backward` times a forward, and handle `HALF_SPEED`."""
         super().__init__(config.layers, WIDTH, DEVICE_LAYER_S)
         self._make = partial(FixedTimeLinear, WIDTH, DEVICE_LAYER_S, backward)
         signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))

@@ -30,6 +30,7 @@ def add_option(parser: argparse.ArgumentParser) -> None:
 
 
 def _millions(text: str) -> float:
+    """Parse a model size in millions of parameters from the command line."""
     if not 0.1 <= (millions := float(text)) <= 1e5:
         raise argparse.ArgumentTypeError("give millions of parameters, from 0.1 to 100000")
     return millions

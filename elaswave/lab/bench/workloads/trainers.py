@@ -66,6 +66,7 @@ class PipelineTrainer:
     """One worker of a job that trains the config's layers. It stays in the job, as a node ends workers that hang up."""
 
     def __init__(self, config: Config) -> None:
+        """Join the job, and build this worker's pipeline stage and its shard of the optimizer."""
         self.job = join(config)
         model = self.job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
         optimizer = self.job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
@@ -82,12 +83,10 @@ class PipelineTrainer:
         shards = layers_of(self.job).shards
         snapshot_bytes = shards.optimizer.state().raw.nbytes  # the previous version of its own shard
         for snapshot in shards.pool.copies.values():
-            snapshot_bytes += (
-                2 * snapshot.state(snapshot.versions[0]).raw.nbytes
-            )  # a whole version, and room for the next
-            snapshot_bytes += (
-                4 * snapshot.num_elements
-            )  # the float32 gradient from which the next version can be computed
+            # A snapshot has one complete version, and room for the next.
+            snapshot_bytes += 2 * snapshot.state(snapshot.versions[0]).raw.nbytes
+            # It also has the float32 gradient from which the next version can be computed.
+            snapshot_bytes += 4 * snapshot.num_elements
         return {"loss": self.job.loss, "snapshots_mib": snapshot_bytes / 2**20}
 
 
@@ -96,6 +95,7 @@ class PipelineTrainer:
 
 class ResidualBlock(nn.Module):
     def __init__(self, channels_in: int, channels: int, stride: int) -> None:
+        """Create a ResNet basic block, whose shortcut is a 1 x 1 convolution if the block changes the shape."""
         super().__init__()
         self.first = nn.Conv2d(channels_in, channels, 3, stride, 1, bias=False)
         self.second = nn.Conv2d(channels, channels, 3, 1, 1, bias=False)
@@ -158,9 +158,8 @@ WORKLOADS |= {name: partial(fine_tuning.sharded, name) for name in fine_tuning.M
 SHARDED_MODELS = ("sharded transformer", *fine_tuning.MODELS)
 
 
-StepFigures = dict[
-    str, Any
-]  # by a worker of a step: the loss, or None where another one tells it, and what else it tells
+# One worker's figures of a step; its loss is None if another worker reports that.
+StepFigures = dict[str, Any]
 
 
 class GeneratorTrainer:

@@ -23,6 +23,7 @@ class WholeModel(nn.Module):
     """All layers, built here and computed in order; a weight that several layers share is a single parameter."""
 
     def __init__(self, layers: Layers) -> None:
+        """Build all layers of a pipeline's model in this process, and tie the weights that layers share."""
         super().__init__()
         self.loss_sum = layers.loss_sum
         self.stack = nn.ModuleList([layers.build(number) for number in range(layers.num_layers)])
@@ -39,6 +40,7 @@ class WholeModel(nn.Module):
 
 
 def _replace_parameter(layer: nn.Module, old: nn.Parameter, new: nn.Parameter) -> None:
+    """Replace every reference to the parameter `old` in a layer by `new`, to tie weights."""
     for module in layer.modules():
         for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             if parameter is old:
@@ -49,6 +51,7 @@ class Workload:
     """Computes micro-batches of the config's training run; `model` has the initial weights that all start from."""
 
     def __init__(self, config: Config, device: torch.device = CPU) -> None:
+        """Build the config's data set, dropout generators and model on `device`."""
         torch.set_num_threads(config.training.threads)
         self.config = config
         self._device = device
@@ -80,7 +83,7 @@ class Workload:
         return torch.optim.AdamW(model.parameters(), **self.adamw, fused=fused)
 
     def share(self, replica: int, num_replicas: int) -> list[int]:
-        """Return the micro-batches of replica `replica` when `num_replicas` replicas share a step."""
+        """Return the micro-batches that one data-parallel replica computes in a step."""
         return list(range(replica, self.config.micro_batches, num_replicas))
 
     def loss(self, wrapped: Callable[[torch.Tensor], torch.Tensor], step: int, micro_batch: int) -> torch.Tensor:

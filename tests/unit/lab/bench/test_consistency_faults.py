@@ -27,7 +27,7 @@ def audit(schedule: FaultSchedule, copies: int) -> int:
     """Walk through a schedule with what is certain about the members; returns how many are lost.
 
     Raises:
-        AssertionError: somebody is hurt who may not be there, or more are lost at once than copies make up for.
+        AssertionError: a victim may not be a member, or more are lost at once than copies make up for.
     """
     here, coming, lost, departing = set(range(schedule.workers)), set[int](), 0, {0: 0}
     held = [here]

@@ -37,17 +37,17 @@ def test_ewc_descends_the_loss_with_a_penalty_for_each_task():
     weights = gem_protocol.initial_weights(1)
     parameters = list(weights.values())
     optimizer = torch.optim.SGD(parameters, 0.01)
-    springs = []
+    terms = []
     for images, digits in zip(x, y, strict=True):
         for batch in zip(images, digits, strict=True):
             learner.learn(*batch)
-            penalty = sum((importance * (weight - anchor) ** 2).sum() for weight, importance, anchor in springs)
+            penalty = sum((importance * (weight - anchor) ** 2).sum() for weight, importance, anchor in terms)
             optimizer.zero_grad()
             (loss_of(logits(weights, batch[0]), batch[1]) + 30 * penalty).backward()
             optimizer.step()
         learner.end_task(None)
         slopes = torch.autograd.grad(loss_of(logits(weights, images[0]), digits[0]), parameters)
-        springs += [(p, slope**2, p.detach().clone()) for p, slope in zip(parameters, slopes, strict=True)]
+        terms += [(p, slope**2, p.detach().clone()) for p, slope in zip(parameters, slopes, strict=True)]
     torch.testing.assert_close(learner.logits(x[0, 0]), logits(weights, x[0, 0]))
 
 

@@ -1,4 +1,4 @@
-"""Who is hurt, and what that has cost, from commits alone."""
+"""Which workers a fault hits, and what that has cost, from commits alone."""
 
 from dataclasses import replace
 

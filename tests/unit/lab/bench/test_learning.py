@@ -202,7 +202,7 @@ TINY = language.Scale(
 
 @pytest.mark.slow
 def test_language_models_of_a_tiny_size(monkeypatch):
-    monkeypatch.setattr(language, "EWC_STRENGTH", 1e5)  # at this size only very stiff springs show
+    monkeypatch.setattr(language, "EWC_STRENGTH", 1e5)  # at this size only a very strong penalty shows
     found = language.run(0, TINY)
     assert list(found) == ["base", "LoRA", language.UNREGULARIZED, "EWC-LoRA", "all weights"]
     moved = {name: abs(of["old_perplexity"] / found["base"]["old_perplexity"] - 1) for name, of in found.items()}
