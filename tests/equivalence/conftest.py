@@ -19,7 +19,7 @@ def starter() -> Iterator[Starter]:
 
 @pytest.fixture(scope="session")
 def reference(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
-    """Digest of every step of the unharmed run of one worker."""
+    """Digest of every step of the fault-free run of one worker."""
     return digests(history_of(starter, tmp_path_factory.mktemp("reference") / "one", workers=1))
 
 
@@ -29,9 +29,9 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(scope="session")
-def unharmed(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
-    """Digest of every step of one worker that nobody harmed."""
-    return digests(history_of(starter, tmp_path_factory.mktemp("unharmed") / "one", workers=1, config=CONFIG))
+def fault_free(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
+    """Digest of every step of one worker without faults."""
+    return digests(history_of(starter, tmp_path_factory.mktemp("fault_free") / "one", workers=1, config=CONFIG))
 
 
 @pytest.fixture

@@ -49,7 +49,7 @@ def cases_of(seed: int, workers: int) -> list[dict]:
 
 
 def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], how: str) -> dict[str, dict]:
-    """`how`: stock, wounded, dying (by itself) or alone. Returns the results in the folder, by case."""
+    """`how`: stock, faulty, dying (by itself) or alone. Returns the results in the folder, by case."""
     command = [SCRIPT, framework, str(workers)]
     variables = {"TITAN_DATA": str(folder.parent), "HF_HOME": str(folder.parent / "cache"), "HF_HUB_OFFLINE": "1"}
     with closing(TrainJob(folder, variables)) as job:
@@ -57,7 +57,7 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
         variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
         if how == "stock":
             agent = job.stock_torchrun(workers, command)
-        elif how == "wounded":
+        elif how == "faulty":
             (folder / "faults.toml").write_text(fault([0], "forward", 2 if framework == "torchtitan" else 4))
             variables["ELASWAVE_FAULTS"] = str(folder / "faults.toml")
             launcher = LAUNCHER
@@ -73,8 +73,8 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
             agent = job.torchrun(1, command=command, launcher=LAUNCHER, environment=variables)
         status = job.ended(agent, timeout_s=250)
         output = job.output(agent)
-    assert status == (128 + signal.SIGTERM if how == "wounded" else 0), output
-    assert how not in ("wounded", "dying") or "died: SIGKILL" in output, output
+    assert status == (128 + signal.SIGTERM if how == "faulty" else 0), output
+    assert how not in ("faulty", "dying") or "died: SIGKILL" in output, output
     assert not re.search("under torchrun|keeps its . processes", output), output
     return {path.stem: json.loads(path.read_text()) for path in folder.glob("*.result")}
 
@@ -94,9 +94,9 @@ def test_it_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(framewor
     stopped = {"again": drawn[0] | {"stops": True}}
     if framework == "torchtitan":  # a process has one training, so that is both killed and stopped
         ours = train(tmp_path / "alone", framework, workers, cases, "alone")
-        assert not train(tmp_path / "ours", framework, workers, stopped, "wounded")
+        assert not train(tmp_path / "ours", framework, workers, stopped, "faulty")
     else:
-        ours = train(tmp_path / "ours", framework, workers, cases | stopped, "wounded")
+        ours = train(tmp_path / "ours", framework, workers, cases | stopped, "faulty")
     assert ours.keys() == stock.keys() == cases.keys()
     for name, case in cases.items():
         assert ours[name]["counts"] == pytest.approx(stock[name]["counts"], rel=1e-5, abs=1e-5), case
@@ -108,5 +108,5 @@ def test_it_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(framewor
 @pytest.mark.slow
 def test_a_kill_between_two_collectives_of_an_evaluation_changes_no_bit(tmp_path: Path):
     case = cases_of(seed=3, workers=3)[0] | {"own_loss": True}
-    wounded = train(tmp_path / "dying", "trainer", 3, {"0": case | {"dies": True}}, "dying")
-    assert wounded["0"] == train(tmp_path / "alone", "trainer", 3, {"0": case}, "alone")["0"]
+    faulty = train(tmp_path / "dying", "trainer", 3, {"0": case | {"dies": True}}, "dying")
+    assert faulty["0"] == train(tmp_path / "alone", "trainer", 3, {"0": case}, "alone")["0"]

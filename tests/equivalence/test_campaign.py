@@ -15,7 +15,7 @@ from elaswave.reports.history import Commit, History
 def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int) -> None:
     case = case_of(seed, faults=faults, steps=steps)
     reference = reference_of(starter, folder / "one", case)
-    played = run_case(starter, folder / "wounded", case, reference, timeout_s=200)
+    played = run_case(starter, folder / "faulty", case, reference, timeout_s=200)
     assert not played.failure, f"seed {seed}: {case}\n{played.failure}"
     assert played.mismatches == 0
     assert played.loss_deviation == 0.0

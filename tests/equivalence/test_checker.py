@@ -1,4 +1,4 @@
-"""The checker finds nothing wrong with a wounded run, and notices when its history is doctored: once per property."""
+"""The checker accepts a run with faults, and notices when its history is doctored: once per property."""
 
 import json
 import os
@@ -23,7 +23,7 @@ Events = dict[str, list[Event]]
 
 
 @pytest.fixture(scope="module")
-def wounded(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def faulty(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A real run: a worker is killed, another one in the recovery, and both are replaced."""
     folder = tmp_path_factory.mktemp("checker") / "run"
     history_of(starter, folder, faults=fault([1], "backward") + fault([2], "restore"))
@@ -34,38 +34,38 @@ def broken(verdicts: tuple[RuleVerdict, ...]) -> list[Rule]:
     return [verdict.rule for verdict in verdicts if verdict.violations]
 
 
-def test_a_wounded_run_keeps_every_promise(wounded: Path, reference: dict[int, str]) -> None:
-    verdicts = check(wounded, reference=reference)
+def test_a_run_with_faults_keeps_every_promise(faulty: Path, reference: dict[int, str]) -> None:
+    verdicts = check(faulty, reference=reference)
     assert violations(verdicts) == []
     assert [verdict.rule for verdict in verdicts] == list(Rule)
     assert all(verdict.looked_at for verdict in verdicts), "there was something to look at"
-    assert digests(wounded) == reference
+    assert digests(faulty) == reference
 
 
-def test_events_have_the_fields_that_the_manual_tells(wounded: Path) -> None:
-    for path in wounded.glob("events/*.jsonl"):
+def test_events_have_the_fields_that_the_manual_tells(faulty: Path) -> None:
+    for path in faulty.glob("events/*.jsonl"):
         for event in map(json.loads, path.read_text().splitlines()):
             fields = EVENT_CLASSES[Kind(event["kind"])]
             assert fields.__required_keys__ <= event.keys(), event
             assert event.keys() <= {*fields.__annotations__, "t", "kind", "rank", "worker_id", "pid"}, event
 
 
-def test_the_command_tells_what_is_broken(wounded: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.run([str(wounded), "--reference", str(wounded)]) == 0
-    doctored = doctor(wounded, tmp_path, counts_twice)
+def test_the_command_tells_what_is_broken(faulty: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert command.run([str(faulty), "--reference", str(faulty)]) == 0
+    doctored = doctor(faulty, tmp_path, counts_twice)
     assert command.run([str(doctored)]) == 1
     assert "the loss of micro-batch" in capsys.readouterr().out
 
 
-def test_a_reference_without_steps_is_none(wounded: Path, tmp_path: Path) -> None:
+def test_a_reference_without_steps_is_none(faulty: Path, tmp_path: Path) -> None:
     def fail_at_the_start(events: Events) -> None:
         for one in events.values():
             one[:] = [event for event in one if event["kind"] != Kind.STEP_COMMITTED]
 
-    failed = doctor(wounded, tmp_path, fail_at_the_start)
+    failed = doctor(faulty, tmp_path, fail_at_the_start)
     with pytest.raises(ConfigError, match="has committed no step; name a run"):
-        command.run([str(wounded), "--reference", str(failed)])
-    assert broken(check(wounded, reference=digests(failed))) == [Rule.DIGESTS]
+        command.run([str(faulty), "--reference", str(failed)])
+    assert broken(check(faulty, reference=digests(failed))) == [Rule.DIGESTS]
 
 
 # -- doctored histories -------------------------------------------------------------------------------------------
@@ -180,12 +180,12 @@ def wait_ends_at_its_deadline(events: Events) -> None:
     ids=lambda value: getattr(value, "__name__", None),
 )
 def test_a_doctored_history_is_noticed(
-    wounded: Path, tmp_path: Path, change: Callable[[Events], None], rule: Rule
+    faulty: Path, tmp_path: Path, change: Callable[[Events], None], rule: Rule
 ) -> None:
-    assert broken(check(doctor(wounded, tmp_path, change))) == [rule]
+    assert broken(check(doctor(faulty, tmp_path, change))) == [rule]
 
 
-def test_a_view_that_a_primary_did_not_live_to_publish_is_no_leadership(wounded: Path, tmp_path: Path) -> None:
+def test_a_view_that_a_primary_did_not_live_to_publish_is_no_leadership(faulty: Path, tmp_path: Path) -> None:
     """It has a higher number than views of the next primary, but no worker has entered it."""
 
     def dies_before_it_publishes(events: Events) -> None:
@@ -195,11 +195,11 @@ def test_a_view_that_a_primary_did_not_live_to_publish_is_no_leadership(wounded:
             view["term"] += 1
         node.append({**views[0], "epoch": views[-1]["epoch"] + 16, "follows": views[0]["epoch"]})
 
-    assert Rule.PRIMARIES not in broken(check(doctor(wounded, tmp_path, dies_before_it_publishes)))
+    assert Rule.PRIMARIES not in broken(check(doctor(faulty, tmp_path, dies_before_it_publishes)))
 
 
 @pytest.mark.parametrize(("field", "value"), [("voted", None), ("loss", "much"), ("step", -1)])
-def test_a_line_that_cannot_be_relied_on_is_named(wounded: Path, tmp_path: Path, field: str, value: object) -> None:
+def test_a_line_that_cannot_be_relied_on_is_named(faulty: Path, tmp_path: Path, field: str, value: object) -> None:
     def damage(events: Events) -> None:
         event = told(events, "step_committed")[0]
         event[field] = value
@@ -207,18 +207,18 @@ def test_a_line_that_cannot_be_relied_on_is_named(wounded: Path, tmp_path: Path,
             del event[field]
 
     with pytest.raises(ConfigError, match=rf"rank-\d-\w+\.jsonl'.* line \d+ .*'step_committed': {field}"):
-        check(doctor(wounded, tmp_path, damage))
+        check(doctor(faulty, tmp_path, damage))
 
 
-def test_another_run_than_the_reference(wounded: Path, reference: dict[int, str]) -> None:
-    assert broken(check(wounded, reference={**reference, 3: "0" * 16})) == [Rule.DIGESTS]
+def test_another_run_than_the_reference(faulty: Path, reference: dict[int, str]) -> None:
+    assert broken(check(faulty, reference={**reference, 3: "0" * 16})) == [Rule.DIGESTS]
 
 
 # -- what is left behind ------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def outsider(wounded: Path) -> Iterator[Callable[..., tuple[int, int]]]:
+def outsider(faulty: Path) -> Iterator[Callable[..., tuple[int, int]]]:
     """Starts a process from Python source, which prints a number; returns its pid and that number."""
     started = []
 
@@ -245,9 +245,9 @@ def left(folder: Path) -> str:
     return "\n".join(violations(verdicts))
 
 
-def test_a_process_that_outlives_its_run(wounded: Path, outsider: Callable[..., tuple[int, int]]) -> None:
-    pid, _ = outsider("print(1, flush=True)", ELASWAVE_RUN_FOLDER=str(wounded))
-    assert f"process {pid} still runs" in left(wounded)
+def test_a_process_that_outlives_its_run(faulty: Path, outsider: Callable[..., tuple[int, int]]) -> None:
+    pid, _ = outsider("print(1, flush=True)", ELASWAVE_RUN_FOLDER=str(faulty))
+    assert f"process {pid} still runs" in left(faulty)
 
 
 @pytest.mark.parametrize(
@@ -258,7 +258,7 @@ def test_a_process_that_outlives_its_run(wounded: Path, outsider: Callable[..., 
     ],
 )
 def test_what_somebody_still_has_open(
-    wounded: Path, tmp_path: Path, outsider: Callable[..., tuple[int, int]], make: str, kind: str
+    faulty: Path, tmp_path: Path, outsider: Callable[..., tuple[int, int]], make: str, kind: str
 ) -> None:
     pid, inode = outsider(f"import os; {make}; print(os.fstat(kept).st_ino, flush=True)")
 
@@ -268,4 +268,4 @@ def test_what_somebody_still_has_open(
         for other in told(events, "recovery", worker_id=event.get("worker_id")) if kind != "socket" else ():
             other["memory"] = inode
 
-    assert f"process {pid} has {kind} {inode}" in left(doctor(wounded, tmp_path, hand_over))
+    assert f"process {pid} has {kind} {inode}" in left(doctor(faulty, tmp_path, hand_over))

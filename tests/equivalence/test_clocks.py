@@ -28,7 +28,7 @@ train(load(sys.argv[2], ["--dvfs.backend=cpufreq", "--training.steps=100000"]))
 """
 
 
-def wounded(starter: Starter, folder: Path, *overrides: str) -> History:
+def faulty(starter: Starter, folder: Path, *overrides: str) -> History:
     """A pipeline of two stages that goes on without rank 2, so that rank 0 has a stage alone."""
     words = [*PIPELINE, *overrides]
     faults = fault([2], "backward", 3)
@@ -44,7 +44,7 @@ def rounds(history: History) -> list[dict[int, ClocksApplied]]:
 
 @pytest.mark.slow
 def test_a_loss_sets_clocks_and_no_bits(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
-    history = wounded(starter, folder)
+    history = faulty(starter, folder)
     assert digests(history) == reference
     (settled,) = rounds(history)
     assert settled.keys() == {0, 1, 3}
@@ -61,7 +61,7 @@ def test_a_loss_sets_clocks_and_no_bits(starter: Starter, folder: Path, referenc
 
 @pytest.mark.slow
 def test_what_is_refused_is_chosen_around(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
-    history = wounded(starter, folder, "--dvfs.simulated_caps", "0:1040,3:0")
+    history = faulty(starter, folder, "--dvfs.simulated_caps", "0:1040,3:0")
     assert digests(history) == reference
     first, *_, last = rounds(history)
     assert (first[0].asked_mhz, first[0].mhz) == (1100, 1040)

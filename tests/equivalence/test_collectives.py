@@ -62,8 +62,8 @@ def test_a_sampler_that_asks_for_its_rank_stays_elastic_and_the_next_main_worker
     code = {"DURING": "step == 3 and not get_rank() and die_once()", "SAVING": "assert os.environ['RANK'] == '0'"}
     assert FALLS_BACK not in run(job, "accelerate", BEFORE=f"{part}; {sampler}", **code)
     run(job, "accelerate")
-    wounded, plain = results(job)
-    assert wounded == plain
+    faulty, plain = results(job)
+    assert faulty == plain
 
 
 @pytest.mark.slow
@@ -72,5 +72,5 @@ def test_all_workers_skip_a_step_in_which_one_loss_is_not_finite(job: TrainJob):
     code = {"BEFORE": "samples[7] = torch.nan", "SKIPS": SKIPS, "AFTER": after}
     assert FALLS_BACK not in run(job, "accelerate", **code)
     assert FALLS_BACK not in run(job, "accelerate", **code, DURING="step == 2 and get_rank() and die_once()")
-    healthy, wounded = results(job)
-    assert healthy == wounded
+    healthy, faulty = results(job)
+    assert healthy == faulty

@@ -28,7 +28,7 @@ def becomes_of(status: int) -> str:
 
 
 @pytest.mark.slow
-def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
+def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, fault_free: dict[int, str]):
     """One is evicted and started on another machine, one is killed for its memory."""
     jobset = recipes.read("launch/kubernetes/jobset.yaml")
     (workers,) = jobset["spec"]["replicatedJobs"]
@@ -63,11 +63,11 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
     job.wait_size(3, since)
     told = [event["message"] for event in job.events if event["kind"] == "error"]
     assert any("all workers are on one machine now" in message for message in told)
-    job.finish(unharmed, [143, -signal.SIGKILL, 0, 0, 0])
+    job.finish(fault_free, [143, -signal.SIGKILL, 0, 0, 0])
 
 
 @pytest.mark.slow
-def test_a_compose_job_goes_on_after_stop_and_up(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
+def test_a_compose_job_goes_on_after_stop_and_up(job: TrainJob, hosts: Hosts, fault_free: dict[int, str]):
     """One of its hosts is enough; the names of the others have no address."""
     host = recipes.compose("host1", NODES="1:64", TRAIN=" ".join(job.command()))
     names = Names(job.folder / "dns", hosts)
@@ -83,5 +83,5 @@ def test_a_compose_job_goes_on_after_stop_and_up(job: TrainJob, hosts: Hosts, un
     assert job.ended(job.start(command, host.variables)) == 0, job.story()
     found = digests(job.history())
     assert min(found) > 1
-    assert found.items() <= unharmed.items()
-    assert max(found) == max(unharmed)
+    assert found.items() <= fault_free.items()
+    assert max(found) == max(fault_free)

@@ -1,4 +1,4 @@
-"""A stock DeepSpeed engine goes on when its workers are killed, with the losses of one that nobody harmed."""
+"""A stock DeepSpeed engine goes on when its workers are killed, with the losses of one without faults."""
 
 import json
 import re

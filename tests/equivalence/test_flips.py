@@ -38,7 +38,7 @@ def named(folder: Path) -> set[tuple[object, ...]]:
     }
 
 
-def struck(folder: Path) -> list[dict]:
+def injected(folder: Path) -> list[dict]:
     return [event for event in Follower(folder).drain() if event["kind"] == Kind.FAULT and event["what"] == "flip"]
 
 
@@ -51,7 +51,7 @@ def causes(folder: Path) -> set[str]:
 def test_in_a_live_shard(starter: Starter, folder: Path, grid: tuple[str, ...], mode: str) -> None:
     rounds = [fault([2], part, what="flip") for part in StepPart]
     check_rounds(starter, folder, rounds, *grid, "--snapshot.mode", mode, apart=2)
-    flips = struck(folder)
+    flips = injected(folder)
     assert {flip["shard"] for flip in flips} == {2}
     assert {("own shard", 2, 2, flip["version"]) for flip in flips} <= named(folder)
     assert any("shards [2]" in cause for cause in causes(folder))
@@ -61,7 +61,9 @@ def test_in_a_live_shard(starter: Starter, folder: Path, grid: tuple[str, ...], 
 def test_in_the_weights(starter: Starter, folder: Path, grid: tuple[str, ...]) -> None:
     rounds = [fault([1], part, what="flip", target="weights") for part in ("forward", "backward", "gather", "commit")]
     check_rounds(starter, folder, rounds, *grid, apart=2)
-    harmful = [flip for flip in struck(folder) if flip["phase"] != "gather"]  # there, the step's weights are of no use
+    harmful = [
+        flip for flip in injected(folder) if flip["phase"] != "gather"
+    ]  # there, the step's weights are of no use
     found = {(what, rank, step) for what, rank, _, step in named(folder)}
     assert found == {("weights", 1, flip["version"]) for flip in harmful}
 
@@ -71,7 +73,7 @@ def test_in_weights_that_are_the_shard_itself(starter: Starter, folder: Path, re
     """A stage of one worker computes with its master weights."""
     history = run(starter, folder, fault([1], "backward", 3, "flip", target="weights"), "--parallelism.stages", "4")
     assert digests(history) == reference
-    (flip,) = struck(folder)
+    (flip,) = injected(folder)
     assert {what for what, rank, *_ in named(folder) if rank == 1} == {"own shard", "weights"}
     assert {step for *_, step in named(folder)} == {flip["version"]}
 
@@ -95,7 +97,7 @@ def test_in_a_copy_that_is_needed(
     holder = 3 if not grid else 1
     faults = fault([holder], "vote", 3, "flip", target="copy", seed=1)
     history_of(starter, folder / "look", faults=faults, overrides=[*grid, *QUIET])
-    (flip,) = struck(folder / "look")
+    (flip,) = injected(folder / "look")
     owner = flip["shard"]
     faults += fault([owner], "step", 3)
     assert digests(run(starter, folder / "run", faults, *grid, *QUIET)) == reference
@@ -108,7 +110,7 @@ def holders(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> list[
     folder = tmp_path_factory.mktemp("holders") / "run"
     faults = "".join(fault([rank], "vote", 3, "flip", target="copy", shard=1) for rank in range(4))
     history_of(starter, folder, faults=faults, overrides=QUIET)
-    found = sorted(event["rank"] for event in struck(folder))
+    found = sorted(event["rank"] for event in injected(folder))
     assert len(found) == 2
     return found
 
@@ -149,6 +151,6 @@ def test_scrubbing_finds_a_damaged_copy(starter: Starter, folder: Path, referenc
     faults = fault([3], "vote", 4, "flip", target="copy")
     options = ("--snapshot.scrub_steps", "1", "--snapshot.mode", mode)
     assert digests(run(starter, folder, faults, *options)) == reference
-    (flip,) = struck(folder)
+    (flip,) = injected(folder)
     assert named(folder) == {("copy of shard", 3, flip["shard"], flip["version"])}
     assert any("snapshots of step 3" in cause for cause in causes(folder))

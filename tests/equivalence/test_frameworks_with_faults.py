@@ -12,7 +12,7 @@ from support.generation_servers import COMPLETIONS
 from support.lazy import needs
 from support.torchrun_job import TrainJob
 from support.training import ROOT, MiniJob, Starter, fault, says_little
-from support.trl_runs import WoundedRun
+from support.trl_runs import RunWithFaults
 
 from elaswave.launch.agent.started_script import StartedScript
 
@@ -114,7 +114,7 @@ def test_what_a_lost_main_process_has_not_written_its_successor_writes(name, fir
 @needs("dev", "trl")
 def test_a_trainer_that_learns_from_generation_servers_loses_workers_and_servers(warm: Starter, tmp_path: Path):
     """The main worker dies as it sends weights, a server as it generates, a worker in the second use of its answers."""
-    with WoundedRun(warm, tmp_path, num_iterations=2, max_steps=6) as run:
+    with RunWithFaults(warm, tmp_path, num_iterations=2, max_steps=6) as run:
         run.servers[1].fail(COMPLETIONS, [None, "die"])
         history = run.train(die="send 3, loss 6")
         assert run.kills == 2

@@ -25,7 +25,7 @@ def test_kills_leave_the_bits_of_one_worker(starter: Starter, folder: Path, tmp_
     config = config_toml(from_mapping(values).model_dump(mode="json"))
     alone = digests(history_of(starter, folder / "alone", config=config, workers=1))
     faults = fault([1], "backward", 3) + fault([0, 2], "step", 5)
-    history = history_of(starter, folder / "wounded", config=config, workers=4, faults=faults)
+    history = history_of(starter, folder / "faulty", config=config, workers=4, faults=faults)
     assert digests(history) == alone
     assert len(history.faults) == 3
     check_resume(starter, folder, config, 5)

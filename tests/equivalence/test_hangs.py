@@ -9,10 +9,10 @@ from support.training import TINY, Starter, digests, fault, history_of
 def test_a_worker_that_hangs_with_live_heartbeats_is_replaced(starter: Starter, folder: Path, monkeypatch) -> None:
     patience = ["--elasticity.hang_s", "4"]
     steps = {"config": TINY.format(steps=10), "overrides": patience}
-    unharmed = digests(history_of(starter, folder.with_name("one"), workers=1, **steps))
+    fault_free = digests(history_of(starter, folder.with_name("one"), workers=1, **steps))
     monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(folder))  # this process is the agent
     history = history_of(starter, folder, faults=fault([2], "forward", step=8, what="hold"), **steps)
-    assert digests(history) == unharmed
+    assert digests(history) == fault_free
     death = history.deaths[0]  # its replacement may come after the last step, and go at once
     assert death.rank == 2
     assert "it hangs" in death.evidence

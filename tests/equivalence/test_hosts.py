@@ -30,7 +30,7 @@ def leader(job: TrainJob) -> int:
     return [agent.pid for agent in job.agents].index(job.wait("view")["pid"])
 
 
-def test_the_smaller_part_stops_and_the_larger_goes_on(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
+def test_the_smaller_part_stops_and_the_larger_goes_on(job: TrainJob, hosts: Hosts, fault_free: dict[int, str]):
     """The host that leads is cut off, and comes back when the cut is healed."""
     pids = start(job, hosts)
     alone = leader(job)
@@ -48,12 +48,12 @@ def test_the_smaller_part_stops_and_the_larger_goes_on(job: TrainJob, hosts: Hos
     assert {pids[host] for host in others} < set(again.values())
     view = job.wait_members(list(again.values()), since)
     job.wait_running(view["epoch"], 3, since)
-    job.finish(unharmed, [0, 0, 0])
+    job.finish(fault_free, [0, 0, 0])
 
 
 @pytest.mark.slow
 def test_of_three_single_hosts_that_resume_by_themselves_one_goes_on(
-    job: TrainJob, hosts: Hosts, unharmed: dict[int, str]
+    job: TrainJob, hosts: Hosts, fault_free: dict[int, str]
 ):
     """All live, and race for the witness."""
     pids = start(job, hosts, "--checkpoint.every_steps=4", "--checkpoint.resume=auto")
@@ -67,11 +67,11 @@ def test_of_three_single_hosts_that_resume_by_themselves_one_goes_on(
 
     hosts.router.heal([[0], [1], [2]])
     assert winner in job.wait_size(3, since).values()
-    job.finish(unharmed, [0, 0, 0])
+    job.finish(fault_free, [0, 0, 0])
 
 
 @pytest.mark.slow
-def test_one_of_two_hosts_goes_that_do_not_hear_each_other(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
+def test_one_of_two_hosts_goes_that_do_not_hear_each_other(job: TrainJob, hosts: Hosts, fault_free: dict[int, str]):
     """Both hear the one that leads, so that nothing but their workers notices."""
     start(job, hosts)
     mute, deaf = sorted({0, 1, 2} - {leader(job)})
@@ -82,7 +82,7 @@ def test_one_of_two_hosts_goes_that_do_not_hear_each_other(job: TrainJob, hosts:
     assert "connections to rank" in told[0]
     assert "others cannot reach it" in told[-1]
     hosts.router.heal([[mute], [deaf]], one_way=True)
-    job.finish(unharmed, [0, 0, 0])
+    job.finish(fault_free, [0, 0, 0])
 
 
 def test_hosts_end_with_the_process_that_made_them(hosts: Hosts):

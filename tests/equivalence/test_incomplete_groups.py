@@ -36,8 +36,8 @@ def test_only_the_failed_worker_is_replaced(workers: int, kills: str, healthy: s
 @slow
 def test_a_step_whose_snapshot_was_on_its_way_is_computed_again_with_the_replacement(job: TrainJob, tmp_path):
     on_devices = {"TP": 2, "GLOO_FOR_NCCL": "apart", **pretended.environment()}
-    with closing(TrainJob(tmp_path / "healthy")) as unharmed:
-        expected = bits(unharmed, start(unharmed, 2, **on_devices))
+    with closing(TrainJob(tmp_path / "healthy")) as fault_free:
+        expected = bits(fault_free, start(fault_free, 2, **on_devices))
     agent = start(job, 2, KILLS="4:counted:1", **on_devices)
     assert bits(job, agent) == expected
     assert "the snapshot of step 3 had not arrived" in job.output(agent)

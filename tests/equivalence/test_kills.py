@@ -1,6 +1,6 @@
 """SIGKILL anywhere: in every part of a step and every phase of a recovery, of one worker or several.
 
-The job finishes, and every step has the bits of the run of one worker that nobody harmed.
+The job finishes, and every step has the bits of the run of one worker without faults.
 """
 
 from itertools import cycle

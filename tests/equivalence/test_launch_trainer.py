@@ -28,12 +28,12 @@ spare_by = 5000
 
 
 @pytest.mark.slow
-def test_launch_goes_on_through_a_kill(job: TrainJob, unharmed: dict[int, str]):
+def test_launch_goes_on_through_a_kill(job: TrainJob, fault_free: dict[int, str]):
     """It keeps its backend, whatever torchrun is told by variables."""
     words = [*ELASWAVE, "launch", str(job.config), "--workers", "3", "--agents", "2", "--elasticity.spares=0"]
     command = job.start(words, {"PET_STANDALONE": "1"})
     job.replace_one()
-    job.finish(unharmed, [0])
+    job.finish(fault_free, [0])
     shown = job.output(command)
     assert "recovered in" in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"

@@ -45,7 +45,7 @@ main()
 
 
 def test_nodes_meet_at_the_master_and_have_the_ranks_that_they_name(
-    job: TrainJob, hosts: Hosts, unharmed: dict[int, str]
+    job: TrainJob, hosts: Hosts, fault_free: dict[int, str]
 ):
     """The last node comes first, and shares the master's host."""
     flags = ["--nnodes", "3", "--master_addr", address(0), "--master_port", str(job.port), "--max_restarts", "3"]
@@ -60,7 +60,7 @@ def test_nodes_meet_at_the_master_and_have_the_ranks_that_they_name(
             job.wait("node", since, pid=agents[2].pid)
     assert {rank: job.agent_of(pid) for rank, pid in job.wait_size(3).items()} == agents
     job.replace_one(3)
-    job.finish(unharmed, [0, 0, 0])
+    job.finish(fault_free, [0, 0, 0])
 
 
 def test_processes_of_torchrun_without_our_backend_are_refused_with_the_right_command(job: TrainJob):

@@ -46,7 +46,7 @@ def addresses_of_workers(job: TrainJob, hosts: Hosts) -> list[set[str]]:
 
 
 @pytest.mark.slow
-def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unharmed: dict[int, str]):
+def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, fault_free: dict[int, str]):
     ip(debian, 0, f"link add fast0 type veth peer name fast0 netns {debian._path(1)}")
     for host in (0, 1):
         ip(debian, host, f"address add {FAST.format(host + 1)}/24 dev fast0")
@@ -55,7 +55,7 @@ def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unh
         start(job, debian, host, NCCL_SOCKET_IFNAME="^lo,eth")
     assert addresses_of_workers(job, debian) == [{FAST.format(1)}, {FAST.format(2)}]
     job.replace_one(2)
-    job.finish(unharmed, [0, 0])
+    job.finish(fault_free, [0, 0])
 
 
 @pytest.mark.slow
@@ -64,12 +64,12 @@ def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unh
     "first_flag", ["--node-rank=0", "--local-addr=host0", "--rdzv-conf=bind=0.0.0.0", "--rdzv-endpoint=0.0.0.0:{port}"]
 )
 def test_without_a_variable_no_worker_announces_loopback(
-    job: TrainJob, debian: Hosts, unharmed: dict[int, str], first_flag: str
+    job: TrainJob, debian: Hosts, fault_free: dict[int, str], first_flag: str
 ):
     start(job, debian, 0, first_flag.format(port=job.port))
     start(job, debian, 1)
     assert addresses_of_workers(job, debian) == [{address(0)}, {address(1)}]
-    job.finish(unharmed, [0, 0])
+    job.finish(fault_free, [0, 0])
 
 
 @pytest.mark.slow

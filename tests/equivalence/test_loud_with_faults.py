@@ -52,8 +52,8 @@ def test_workers_that_are_killed_in_a_step_that_is_computed_again(starter, folde
 @pytest.mark.slow
 def test_bfloat16(starter, folder, tmp_path):
     settings = ["--training.precision=bf16"]
-    wounded = run(starter, folder, *settings, faults=fault([1], "forward", 1, nth=4, until=1))
-    assert wounded == run(starter, tmp_path / "alone", *settings, workers=1)
+    faulty = run(starter, folder, *settings, faults=fault([1], "forward", 1, nth=4, until=1))
+    assert faulty == run(starter, tmp_path / "alone", *settings, workers=1)
 
 
 @pytest.mark.slow
@@ -62,8 +62,8 @@ def test_squares_of_gradients(starter, folder, tmp_path):
     options = {"task_ends": "[2, 5]", "fisher_steps": 1, "per_sample": "true", "strength": 1e-16}
     settings = ["--optimizer.name=ewc", *(f"--optimizer.options.{name}={value}" for name, value in options.items())]
     settings += ["--training.micro_batch_size=1", "--training.clip_norm=1"]
-    wounded = run(starter, folder, *settings, faults=fault([1], "forward", 2, nth=7, until=2))
-    assert wounded == run(starter, tmp_path / "alone", *settings, workers=1)
+    faulty = run(starter, folder, *settings, faults=fault([1], "forward", 2, nth=7, until=2))
+    assert faulty == run(starter, tmp_path / "alone", *settings, workers=1)
     again = told(tmp_path / "alone")
     assert {1, 2, 5} <= set(again)
     assert told(folder) == again

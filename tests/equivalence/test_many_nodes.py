@@ -79,7 +79,7 @@ def test_a_trace_runs_to_its_end(tmp_path: Path, engine: str, tick_s: float, not
     assert "goodput" in dict(facts(report))["spot trace"]
 
 
-def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob, unharmed: dict[int, str]):
+def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob, fault_free: dict[int, str]):
     def grow() -> list:
         since = job.poll()
         others = [job.torchrun(1, "1:8", command=command) for _ in range(3)]
@@ -103,7 +103,7 @@ def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob,
     since = take(grow(), signal.SIGKILL)
     went_back = job.wait("went_back", since)
     assert 0 < went_back["to"] <= went_back["step"] < went_back["to"] + 8
-    job.finish(unharmed, [0, 0, 0, 0, *[-signal.SIGKILL] * 3])
+    job.finish(fault_free, [0, 0, 0, 0, *[-signal.SIGKILL] * 3])
     assert build_report(job.history()).failures == ()
 
 

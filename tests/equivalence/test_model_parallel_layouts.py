@@ -89,7 +89,7 @@ def test_a_layout_trains_as_under_torchrun_and_with_the_bits_of_one_healthy_grou
 ):
     variables = {"KILLS": layout.kills, **layout.environment}
     agents = [start(job, layout.workers // layout.nodes, nodes=layout.nodes, **variables) for _ in range(layout.nodes)]
-    wounded = bits(job, *agents)
+    faulty = bits(job, *agents)
     numbers = numbers_of("".join(map(job.output, agents)))
     assert num_processes(job) == layout.workers + 1, job.story()
     assert violations(check(job.run_folder)) == []
@@ -99,7 +99,7 @@ def test_a_layout_trains_as_under_torchrun_and_with_the_bits_of_one_healthy_grou
         torch.testing.assert_close(numbers, numbers_of(stock.output(plain)), rtol=1e-5, atol=0)
         torch.testing.assert_close(weights_of(job), weights_of(stock), rtol=0, atol=1e-5)
     with closing(TrainJob(tmp_path / "healthy")) as healthy:
-        assert bits(healthy, start(healthy, layout.group_size, **layout._replace(replicas=1).environment)) == wounded
+        assert bits(healthy, start(healthy, layout.group_size, **layout._replace(replicas=1).environment)) == faulty
 
 
 def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: TrainJob):

@@ -45,9 +45,9 @@ def files_in(folder: Path):
 
 def test_forks_of_the_understudy_replace_any_number_of_workers(job: TrainJob, tmp_path: Path):
     """Only the main worker's successor runs the script from its first line; a resumed run replays the steps, too."""
-    healthy, wounded = tmp_path / "healthy", tmp_path / "wounded"
+    healthy, faulty = tmp_path / "healthy", tmp_path / "faulty"
     healthy.mkdir()
-    wounded.mkdir()
+    faulty.mkdir()
     saving = ["--checkpoint.every_steps=7", "--checkpoint.keep=9", f"--checkpoint.folder={tmp_path / 'checkpoints'}"]
     alone = warm.run([UNTIDY, *saving], timeout_s=100, OUT=str(healthy))
     assert alone.returncode == 0, alone.stderr
@@ -55,14 +55,14 @@ def test_forks_of_the_understudy_replace_any_number_of_workers(job: TrainJob, tm
 
     faults = fault([0], "forward", 6) + fault([1], "reduce", 10) + fault([2], "forward", 14)
     (tmp_path / "faults.toml").write_text(faults)
-    environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1", "OUT": str(wounded)}
+    environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1", "OUT": str(faulty)}
     agent = job.torchrun(3, command=[UNTIDY], environment=environment | {"COMPLETE_AT": "7 11 15"})
     assert job.ended(agent) == 0, job.story()
     assert len(job.history().faults) == 3, job.story()
     assert set(job.output(agent).splitlines()) >= set(alone.stdout.splitlines()), job.story()
     assert len(set(RESULT.findall(job.output(agent)))) == 1, job.story()
-    assert files_in(wounded) == expected
-    assert (wounded / "starts").read_text().count("line 1") == 5, job.story()
+    assert files_in(faulty) == expected
+    assert (faulty / "starts").read_text().count("line 1") == 5, job.story()
 
     resume = f"--checkpoint.resume={tmp_path / 'checkpoints/step-00000014'}"
     resumed = warm.run([UNTIDY, resume], timeout_s=100, OUT=str(healthy), RESUMES="1")

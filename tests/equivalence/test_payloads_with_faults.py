@@ -30,7 +30,7 @@ Alone = Callable[[str], History]
 
 @pytest.fixture(scope="module")
 def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
-    """Gives the unharmed run of one worker of a payload."""
+    """Gives the fault-free run of one worker of a payload."""
 
     @cache
     def run_alone(name: str) -> History:
@@ -82,7 +82,7 @@ def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> N
     config = config_toml(values)
     alone = history_of(starter, tmp_path / "alone", workers=1, config=config)
     faults = fault([1], "commit", 4) + fault([0], "backward", 9)
-    wounded = history_of(starter, tmp_path / "wounded", config=config, faults=faults, replace=False)
-    assert len(wounded.faults) == 2
+    faulty = history_of(starter, tmp_path / "faulty", config=config, faults=faults, replace=False)
+    assert len(faulty.faults) == 2
     assert len(digests(alone)) == 12
-    assert digests(wounded) == digests(alone)
+    assert digests(faulty) == digests(alone)

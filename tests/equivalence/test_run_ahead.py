@@ -68,10 +68,10 @@ def run(job: TrainJob, folder: Path, workers: int, form: str, mishaps: str, *set
 @pytest.mark.slow
 def test_kills_in_the_window_change_no_bit_no_variable_and_no_log(job: TrainJob, tmp_path: Path):
     """Also that of the main worker, and one behind a change of the weights that has spoiled a snapshot."""
-    wounded = run(job, tmp_path, 4, "early", "4:optimizer:3 7:chunk:0", NODE_SIZE="2")
-    assert wounded.outcome == alone("early"), job.story()
-    assert wounded.recomputed == [3, 6]
-    assert CHANGED_EARLY.format(step=4) in wounded.output
+    faulty = run(job, tmp_path, 4, "early", "4:optimizer:3 7:chunk:0", NODE_SIZE="2")
+    assert faulty.outcome == alone("early"), job.story()
+    assert faulty.recomputed == [3, 6]
+    assert CHANGED_EARLY.format(step=4) in faulty.output
     job.poll()
     logged = Counter((event["step"], event["worker_id"]) for event in job.events if "size" in event)
     assert {step for step, _ in logged} == {*range(1, 9)}
@@ -91,36 +91,36 @@ def test_kills_in_the_window_change_no_bit_no_variable_and_no_log(job: TrainJob,
     ],
 )
 def test_a_kill_at_any_place_of_the_window(mishaps, recomputed, node_size, job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 4, "plain", mishaps, NODE_SIZE=node_size)
-    assert wounded.outcome == alone("plain"), job.story()
-    assert wounded.recomputed == recomputed
+    faulty = run(job, tmp_path, 4, "plain", mishaps, NODE_SIZE=node_size)
+    assert faulty.outcome == alone("plain"), job.story()
+    assert faulty.recomputed == recomputed
 
 
 @pytest.mark.slow
 def test_iterable_data_has_the_batches_of_the_step_before(job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, "stream", "3:top:2 7:chunk:0")
-    assert wounded.outcome == alone("stream"), job.story()
-    assert wounded.recomputed == [2, 6]
+    faulty = run(job, tmp_path, 3, "stream", "3:top:2 7:chunk:0")
+    assert faulty.outcome == alone("stream"), job.story()
+    assert faulty.recomputed == [2, 6]
 
 
 @pytest.mark.slow
 def test_a_step_of_a_sharded_stream_is_repeated_unless_it_has_saved(job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, "lanes,saves", "3:top:2 5:forward:1")
-    assert wounded.outcome == alone("lanes,saves"), job.story()
-    assert wounded.recomputed == [2]
+    faulty = run(job, tmp_path, 3, "lanes,saves", "3:top:2 5:forward:1")
+    assert faulty.outcome == alone("lanes,saves"), job.story()
+    assert faulty.recomputed == [2]
 
 
 @pytest.mark.slow
 def test_new_workers_and_inspections_come_between_the_kills(job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, "plain", "3:forward:1 6:forward:2", BY_CLOCK="1", ELASWAVE_SPARES="2")
-    assert wounded.outcome == alone("plain"), job.story()
+    faulty = run(job, tmp_path, 3, "plain", "3:forward:1 6:forward:2", BY_CLOCK="1", ELASWAVE_SPARES="2")
+    assert faulty.outcome == alone("plain"), job.story()
 
 
 @pytest.mark.slow
 def test_a_change_that_a_batch_undoes_does_not_get_into_a_snapshot(job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, "perturbs", "4:optimizer:1 7:optimizer:2")
-    assert wounded.outcome == alone("perturbs"), job.story()
-    assert "has changed sharded tensors before the batches" in wounded.output
+    faulty = run(job, tmp_path, 3, "perturbs", "4:optimizer:1 7:optimizer:2")
+    assert faulty.outcome == alone("perturbs"), job.story()
+    assert "has changed sharded tensors before the batches" in faulty.output
 
 
 @pytest.mark.slow
@@ -136,15 +136,15 @@ def test_a_loop_that_is_left_at_the_top_of_a_step_saves_the_step_before(job: Tra
 
 @pytest.mark.slow
 def test_a_kill_while_the_loop_is_left_restarts_from_the_step_before(job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, "leaves", "7:leaving:1")
-    assert wounded.outcome.result == alone("leaves").result, job.story()
-    assert LEFT_TOO_SOON in wounded.output
+    faulty = run(job, tmp_path, 3, "leaves", "7:leaving:1")
+    assert faulty.outcome.result == alone("leaves").result, job.story()
+    assert LEFT_TOO_SOON in faulty.output
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["counts", "draws"])
 def test_a_step_that_can_not_be_repeated_waits(form, job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, form, "5:forward:1")
-    assert wounded.outcome == alone(form), job.story()
-    assert wounded.recomputed == []
-    assert not wounded.pending
+    faulty = run(job, tmp_path, 3, form, "5:forward:1")
+    assert faulty.outcome == alone(form), job.story()
+    assert faulty.recomputed == []
+    assert not faulty.pending

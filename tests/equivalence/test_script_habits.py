@@ -74,15 +74,15 @@ def test_a_habit_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(hab
     assert_as_stock(healthy, read(tmp_path / "stock"))
     if habit.startswith("lightning"):
         assert read(tmp_path / "healthy", "sanity") == pytest.approx(read(tmp_path / "stock", "sanity"), rel=1e-5)
-    stop_and_resume(tmp_path / "wounded", habit, workers=1)
-    assert read(tmp_path / "wounded")["weights"] == healthy["weights"]
+    stop_and_resume(tmp_path / "faulty", habit, workers=1)
+    assert read(tmp_path / "faulty")["weights"] == healthy["weights"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("habit", UNSEEDED)
 def test_unseeded_data_has_one_order_in_a_run_and_another_in_the_next(habit, tmp_path: Path):
-    stop_and_resume(tmp_path / "wounded", habit, workers=WORKERS)
-    ours = read(tmp_path / "wounded")
+    stop_and_resume(tmp_path / "faulty", habit, workers=WORKERS)
+    ours = read(tmp_path / "faulty")
     run(tmp_path / "stock", habit, {"STOCK": "1", "ORDER": json.dumps(ours["counts"])})
     assert_as_stock(ours, read(tmp_path / "stock"))
     output = run(tmp_path / "next", habit, {"ELASWAVE_SPARES": "0"})
@@ -99,8 +99,8 @@ def test_kills_all_over_an_accumulation_and_around_an_epochs_end_change_no_bit(h
     kills = [("reduce", 2), ("commit", 4), ("commit", 7), ("forward", 10), ("reduce", 13)]
     faults = "".join(fault([1], phase, step) for phase, step in kills)  # rank 0 may be the only one with state
     waiting = {"ELASWAVE_SETTINGS": f"--elasticity.min_workers={WORKERS}"}  # so replacements come before the end
-    run(tmp_path / "wounded", habit, {"ELASWAVE_SPARES": spares, **waiting}, faults=faults)
-    assert read(tmp_path / "wounded")["weights"] == read(tmp_path / "healthy")["weights"]
+    run(tmp_path / "faulty", habit, {"ELASWAVE_SPARES": spares, **waiting}, faults=faults)
+    assert read(tmp_path / "faulty")["weights"] == read(tmp_path / "healthy")["weights"]
 
 
 REFUSALS = {

@@ -70,27 +70,27 @@ def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(wor
     alone = train(warm, tmp_path / "alone", words, 1, **variables)
     assert ("DTensor" in BITS.findall(alone)[0]) == (words[1] != "zero2")
 
-    wounded = train(warm, tmp_path / "wounded", words, 3, die, COMPLETE_AT=complete_at, **variables)
-    assert {*BITS.findall(wounded)} == {*BITS.findall(alone)}, wounded
-    assert {*VALUES.findall(wounded)} == {*VALUES.findall(alone)}, wounded
-    names = [sorted(path.name for path in (tmp_path / name / "out").iterdir()) for name in ("alone", "wounded")]
+    faulty = train(warm, tmp_path / "faulty", words, 3, die, COMPLETE_AT=complete_at, **variables)
+    assert {*BITS.findall(faulty)} == {*BITS.findall(alone)}, faulty
+    assert {*VALUES.findall(faulty)} == {*VALUES.findall(alone)}, faulty
+    names = [sorted(path.name for path in (tmp_path / name / "out").iterdir()) for name in ("alone", "faulty")]
     assert names[0] == names[1]
     if words[0] == "accelerate":
-        finals = [load_file(tmp_path / name / "out/final/model.safetensors") for name in ("alone", "wounded")]
+        finals = [load_file(tmp_path / name / "out/final/model.safetensors") for name in ("alone", "faulty")]
         torch.testing.assert_close(*finals, rtol=0, atol=0)
-        own = torch.load(tmp_path / "wounded/out/own.pt")
+        own = torch.load(tmp_path / "faulty/out/own.pt")
         tied = {"last.weight": finals[0]["first.weight"]} if words[1] == "zero2" else {}
         torch.testing.assert_close(own, finals[0] | tied, rtol=0, atol=0)
-        best = load_file(tmp_path / "wounded/out/best/model.safetensors")
+        best = load_file(tmp_path / "faulty/out/best/model.safetensors")
         of_best_step = torch.load(tmp_path / "alone/out/exports/6/all.pt")
         torch.testing.assert_close(best, {name: of_best_step[name] for name in finals[0]}, rtol=0, atol=0)
         pickles = ("pickled", "saved") if words[1] == "zero2" else ()
         for step, name in product("2369", ("alone", "given", "all", *pickles)):
-            exported = torch.load(tmp_path / f"wounded/out/exports/{step}/{name}.pt")
+            exported = torch.load(tmp_path / f"faulty/out/exports/{step}/{name}.pt")
             expected = own if step == "9" else torch.load(tmp_path / f"alone/out/exports/{step}/all.pt")
             torch.testing.assert_close(exported, expected, rtol=0, atol=0)
 
-    resumed = train(warm, tmp_path / "resumed", words, 2, "", str(tmp_path / "wounded/out/step-3"), **variables)
+    resumed = train(warm, tmp_path / "resumed", words, 2, "", str(tmp_path / "faulty/out/step-3"), **variables)
     assert {*BITS.findall(resumed)} == {*BITS.findall(alone)}, resumed
 
 
@@ -102,6 +102,6 @@ def test_survivors_that_wait_for_the_replacement_have_the_bits_of_one_process(wo
     """They hear of the first failure before their first batch of a step, at an epoch's start or within it."""
     alone = train(warm, tmp_path / "alone", words.split(), 1)
     faults = fault([2], "snapshot", step) + fault([0, 1], "snapshot", step, what="hold", for_s=2)
-    wounded = train(warm, tmp_path / "wounded", words.split(), 3, "end 7 other", faults=faults, SWAPS="60")
-    assert {*BITS.findall(wounded)} == {*BITS.findall(alone)}, wounded
-    assert {*VALUES.findall(wounded)} == {*VALUES.findall(alone)}, wounded
+    faulty = train(warm, tmp_path / "faulty", words.split(), 3, "end 7 other", faults=faults, SWAPS="60")
+    assert {*BITS.findall(faulty)} == {*BITS.findall(alone)}, faulty
+    assert {*VALUES.findall(faulty)} == {*VALUES.findall(alone)}, faulty

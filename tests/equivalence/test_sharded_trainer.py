@@ -16,7 +16,7 @@ from support.combinations import only
 from support.lazy import needs
 from support.replay_cases import replayed_steps
 from support.training import ROOT, MiniJob, Starter, run_unedited
-from support.trl_runs import WoundedRun
+from support.trl_runs import RunWithFaults
 
 from elaswave.errors import BenchError
 from elaswave.launch.agent.started_script import StartedScript
@@ -64,7 +64,7 @@ def train(warm: Starter, folder: Path, arguments: dict, workers: int, die: str =
 
 def check_against_one_process(warm: Starter, folder: Path, arguments: dict, die: str, workers: int = 3, **variables):
     """Returns the output of the job."""
-    output = train(warm, folder / "wounded", arguments, workers, die, **variables)
+    output = train(warm, folder / "faulty", arguments, workers, die, **variables)
     variables.pop("COMPLETE_AT", None)
     (expected,) = RESULT.findall(train(warm, folder / "alone", arguments, 1, **variables))
     is_whole = "ZeRO-1" in output or "ZeRO-2" in output
@@ -88,9 +88,9 @@ def test_zero_survives_failures_before_in_and_after_its_steps(warm: Starter, tmp
 def test_after_zero_2_the_main_worker_alone_merges_and_saves_the_model(warm: Starter, tmp_path: Path):
     arguments = {"deepspeed": zero(2), "lora": True, "bf16": True, "max_steps": 2}
     alone = train(warm, tmp_path / "alone", arguments, 1, MERGES="1")
-    wounded = train(warm, tmp_path / "wounded", arguments, 3, "loss 2 other, merge 0 main", MERGES="1")
+    faulty = train(warm, tmp_path / "faulty", arguments, 3, "loss 2 other, merge 0 main", MERGES="1")
     (expected,) = re.findall(r"merged \w+", alone)
-    assert re.findall(r"merged \w+", wounded) == [expected], wounded
+    assert re.findall(r"merged \w+", faulty) == [expected], faulty
 
 
 @pytest.mark.slow
@@ -161,7 +161,7 @@ def test_a_quantized_optimizer_survives_failures_and_resumes(package, optim, war
         pytest.skip(f"needs pip install {package}")
     arguments = {"fsdp": True, "optim": optim, "family": "wide", "max_steps": 5, "eval_strategy": "no"}
     output = check_against_one_process(warm, tmp_path, arguments, "update 2 other, loss 4 main", COMPLETE_AT="2")
-    resumed = train(warm, tmp_path / "resumed", arguments | {"resume": str(tmp_path / "wounded/out/checkpoint-2")}, 2)
+    resumed = train(warm, tmp_path / "resumed", arguments | {"resume": str(tmp_path / "faulty/out/checkpoint-2")}, 2)
     assert {*re.findall(r"bits \w+", resumed)} == {*re.findall(r"bits \w+", output)}
 
 
@@ -178,7 +178,7 @@ def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Pa
     assert "has given other weights" not in output
     printed = [
         re.findall(r"^\{'loss': [^,]*", (tmp_path / name / "run/workers.log").read_text(), re.MULTILINE)
-        for name in ("wounded", "alone")
+        for name in ("faulty", "alone")
     ]
     assert printed[0] == printed[1] != []
 
@@ -195,7 +195,7 @@ def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Pa
     ids=["GRPO with servers", "GRPO that generates itself", "online DPO"],
 )
 def test_a_sharded_model_learns_from_what_it_generates(servers, arguments, die, warm: Starter, tmp_path: Path):
-    with WoundedRun(warm, tmp_path, workers=3, servers=servers, per_device_eval_batch_size=4, **arguments) as run:
+    with RunWithFaults(warm, tmp_path, workers=3, servers=servers, per_device_eval_batch_size=4, **arguments) as run:
         run.train(die=die)
         assert run.kills == len(die.split(","))
         run.check_against_one_process()
@@ -212,7 +212,7 @@ def test_a_replacement_takes_part_in_the_step_whose_batches_were_hit(warm: Start
     arguments = {"fsdp": True, "kind": "dpo", "lora": True, "gradient_accumulation_steps": 2}
     die = "loss 2 other, begin 4 other, loss 6 other"
     check_against_one_process(warm, tmp_path, arguments, die, COMPLETE_AT="", SWAPS="60")
-    commits = read_history(tmp_path / "wounded/run").commits
+    commits = read_history(tmp_path / "faulty/run").commits
     assert Counter(commit.step for commit in commits) == dict.fromkeys(range(1, 7), 3)
 
 

@@ -1,4 +1,4 @@
-"""A short soak: two nodes that are hurt in every way keep the bits of one unharmed worker, and leave nothing behind."""
+"""A short soak: two nodes with faults of every kind keep the bits of one healthy worker, and leave nothing behind."""
 
 import argparse
 from pathlib import Path

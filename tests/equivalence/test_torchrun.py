@@ -1,6 +1,6 @@
 """The whole product under stock torchrun: real trainers are killed, hang, leave and come late.
 
-Every job ends with the bits of the run of one worker that nobody harmed, survivors keep their processes, and nothing
+Every job ends with the bits of the run of one worker without faults, survivors keep their processes, and nothing
 is left over.
 """
 
@@ -48,7 +48,7 @@ def test_the_pipeline_of_the_readme_survives_a_kill_with_gloo(job: TrainJob, sta
     "collectives", [pytest.param("auto", marks=pytest.mark.smoke), pytest.param("gloo", marks=pytest.mark.slow)]
 )
 def test_spares_take_the_places_of_the_killed_and_the_stopped(
-    job: TrainJob, unharmed: dict[int, str], collectives: str
+    job: TrainJob, fault_free: dict[int, str], collectives: str
 ):
     """The job is cold, as only a new torchrun keeps our backend in spite of `--standalone`."""
     command = job.command(f"--elasticity.collectives={collectives}")
@@ -65,12 +65,12 @@ def test_spares_take_the_places_of_the_killed_and_the_stopped(
         view = job.wait_members(list(pids.values()), since)
         assert [victim, spare] == [view["members"][victim][0], view["members"][victim][2]]
         job.wait_running(view["epoch"], 4, since)
-    job.finish(unharmed, [0])
+    job.finish(fault_free, [0])
     assert sum(event["kind"] == "run" for event in job.events) == 1, "a spare begins no new run, whatever rank it takes"
 
 
 @pytest.mark.slow
-def test_agents_of_one_worker_told_by_the_environment_alone(job: TrainJob, unharmed: dict[int, str]):
+def test_agents_of_one_worker_told_by_the_environment_alone(job: TrainJob, fault_free: dict[int, str]):
     pet = {
         "PET_RDZV_BACKEND": "elaswave",
         "PET_RDZV_ENDPOINT": f"127.0.0.1:{job.port}",
@@ -82,7 +82,7 @@ def test_agents_of_one_worker_told_by_the_environment_alone(job: TrainJob, unhar
     for _ in range(2):
         job.start([COLD, *job.command()], pet)
     job.replace_one(2)
-    job.finish(unharmed, [0, 0])
+    job.finish(fault_free, [0, 0])
 
 
 def start_pair(job: TrainJob) -> tuple[dict[int, int], int, int]:
@@ -104,7 +104,7 @@ def hurt(job: TrainJob, *faults: str) -> int:
 
 
 @pytest.mark.parametrize("hosts_the_coordinator", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_an_agent_is_killed(job: TrainJob, unharmed: dict[int, str], hosts_the_coordinator: bool):
+def test_an_agent_is_killed(job: TrainJob, fault_free: dict[int, str], hosts_the_coordinator: bool):
     pids, leader, other = start_pair(job)
     victim, spared = (leader, other) if hosts_the_coordinator else (other, leader)
     kept, lost = job.workers_of(pids, spared), job.workers_of(pids, victim)
@@ -127,13 +127,15 @@ def test_an_agent_is_killed(job: TrainJob, unharmed: dict[int, str], hosts_the_c
     job.wait_running(view["epoch"], 2, since)
     statuses: list[int | None] = [0, 0]
     statuses[victim] = -signal.SIGKILL
-    job.finish(unharmed, statuses)
+    job.finish(fault_free, statuses)
     with pytest.raises(ConfigError, match="has ended"):
         hurt(job, "ranks = [0]")
 
 
 @pytest.mark.slow  # in `test_hosts.py`, a coordinator is cut off and comes back
-def test_a_hung_coordinator_comes_back_as_a_node_and_the_other_agent_is_killed(job: TrainJob, unharmed: dict[int, str]):
+def test_a_hung_coordinator_comes_back_as_a_node_and_the_other_agent_is_killed(
+    job: TrainJob, fault_free: dict[int, str]
+):
     pids, leader, other = start_pair(job)
     kept, hung = job.workers_of(pids, other), job.workers_of(pids, leader)
     since = job.poll()
@@ -156,10 +158,10 @@ def test_a_hung_coordinator_comes_back_as_a_node_and_the_other_agent_is_killed(j
     job.wait_running(view["epoch"], 2, since)
     statuses: list[int | None] = [0, 0]
     statuses[other] = -signal.SIGKILL
-    job.finish(unharmed, statuses)
+    job.finish(fault_free, statuses)
 
 
-def test_a_frozen_host_is_fenced_when_it_wakes(job: TrainJob, unharmed: dict[int, str]):
+def test_a_frozen_host_is_fenced_when_it_wakes(job: TrainJob, fault_free: dict[int, str]):
     """Its workers wake first, with nobody to tell them: none of their steps may count."""
     pids, leader, other = start_pair(job)
     kept, frozen = job.workers_of(pids, leader), job.workers_of(pids, other)
@@ -176,13 +178,13 @@ def test_a_frozen_host_is_fenced_when_it_wakes(job: TrainJob, unharmed: dict[int
         job.wait_dead(pid)
     again = job.wait_size(4, since)
     assert set(kept) < set(again.values())
-    job.finish(unharmed, [0, 0])
+    job.finish(fault_free, [0, 0])
     late = [e for e in job.events if e["kind"] == "step_committed" and e["pid"] in frozen and e["step"] > reached]
     assert not late
 
 
 @pytest.mark.slow  # so do those of `test_many_nodes.py`
-def test_a_late_agent_adds_ranks_and_leaves_without_a_lost_step(job: TrainJob, unharmed: dict[int, str]):
+def test_a_late_agent_adds_ranks_and_leaves_without_a_lost_step(job: TrainJob, fault_free: dict[int, str]):
     job.torchrun(2, "1:8")
     first = job.wait_size(2)
     job.wait_running(1, 2)
@@ -200,7 +202,7 @@ def test_a_late_agent_adds_ranks_and_leaves_without_a_lost_step(job: TrainJob, u
     late.send_signal(signal.SIGTERM)
     assert job.ended(late) == 143
     job.wait_members(list(first.values()), since)
-    job.finish(unharmed, [0, 143])
+    job.finish(fault_free, [0, 143])
     recoveries = [event for event in job.events if event["kind"] == "recovery"]
     assert recoveries
     assert not [event for event in recoveries if event["lost"] or event["recomputed"]]
@@ -240,18 +242,18 @@ def test_a_script_of_ones_own_survives_a_kill(job: TrainJob, tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_a_job_that_is_short_of_workers_says_so_and_goes_on_with_more(job: TrainJob, unharmed: dict[int, str]):
+def test_a_job_that_is_short_of_workers_says_so_and_goes_on_with_more(job: TrainJob, fault_free: dict[int, str]):
     command = job.command("--elasticity.min_workers=2")
     first = job.torchrun(1, "1:8", command=command)
     job.wait_output(first, "it has 1, elasticity.min_workers = 2; start another torchrun")
     job.torchrun(1, "1:8", command=command)
     job.wait_output(first, "the job resumes with 2 workers")
-    job.finish(unharmed, [0, 0])
+    job.finish(fault_free, [0, 0])
     assert {len(mine) for mine in job.micro_batches()} == {4}, "no step was done by one alone"
 
 
 @pytest.mark.slow
-def test_workers_that_do_not_fit_are_told_why_and_the_others_go_on(job: TrainJob, unharmed: dict[int, str]):
+def test_workers_that_do_not_fit_are_told_why_and_the_others_go_on(job: TrainJob, fault_free: dict[int, str]):
     good = job.torchrun(1, "1:8")
     other_torch = [str(ROOT / "tests/support/other_torch.py"), "--config", str(job.config)]
     job.wait_running(1, 1)
@@ -264,7 +266,7 @@ def test_workers_that_do_not_fit_are_told_why_and_the_others_go_on(job: TrainJob
         assert job.ended(agent) == 1
         assert f"{complaint}" in job.output(agent)
     assert good.poll() is None
-    job.finish(unharmed, [0, 1, 1, 1])
+    job.finish(fault_free, [0, 1, 1, 1])
 
 
 def test_what_cannot_work_ends_with_a_reason(tmp_path: Path):

@@ -5,7 +5,7 @@ from support.torchrun_job import ROOT, TrainJob
 
 
 @pytest.mark.slow
-def test_another_torch_gets_supervisors_and_is_told_what_it_lacks(job: TrainJob, unharmed: dict[int, str]):
+def test_another_torch_gets_supervisors_and_is_told_what_it_lacks(job: TrainJob, fault_free: dict[int, str]):
     agent = job.start(
         [
             str(ROOT / "tests/support/torchrun_without.py"),
@@ -17,4 +17,4 @@ def test_another_torch_gets_supervisors_and_is_told_what_it_lacks(job: TrainJob,
     job.replace_one(2)
     assert "tail_log.TailLog is gone" in job.output(agent)
     assert "each worker gets a supervisor instead" in job.output(agent)
-    job.finish(unharmed, [0])
+    job.finish(fault_free, [0])

@@ -76,10 +76,10 @@ def test_adapters_resume_only_on_the_weights_that_they_were_trained_with(warm, t
     base = pretrained(tmp_path, "llama")
     arguments = {"fsdp": True, "lora": True}
     expected = weights_and_loss(train(warm, tmp_path / "alone", arguments, 1, **base))
-    output = train(warm, tmp_path / "wounded", arguments, 3, "loss 2 other", COMPLETE_AT="3", **base)
+    output = train(warm, tmp_path / "faulty", arguments, 3, "loss 2 other", COMPLETE_AT="3", **base)
     assert weights_and_loss(output) == expected != set(), output
 
-    checkpoint = tmp_path / "wounded/out/checkpoint-4"
+    checkpoint = tmp_path / "faulty/out/checkpoint-4"
     assert all("lora" in name for name in json.loads((checkpoint / SHARDS / "elaswave.json").read_text())["shapes"])
     arguments["resume"] = str(checkpoint)
     assert weights_and_loss(resume(warm, tmp_path / "resumed", arguments, 1, **base)) == expected
@@ -97,10 +97,10 @@ def test_adapters_resume_only_on_the_weights_that_they_were_trained_with(warm, t
 def test_shards_that_a_failure_has_cost_are_written_at_the_next_step(warm, tmp_path: Path):  # noqa: F811
     arguments = {"fsdp": True, "save_steps": 3, "max_steps": 8}
     expected = weights_and_loss(train(warm, tmp_path / "alone", arguments, 1))
-    output = train(warm, tmp_path / "wounded", arguments, 3, "begin 4 other", STALLED_SAVE="3", COMPLETE_AT="5")
+    output = train(warm, tmp_path / "faulty", arguments, 3, "begin 4 other", STALLED_SAVE="3", COMPLETE_AT="5")
     assert weights_and_loss(output) == expected, output
     assert "diverged" not in output
-    complete = sorted(path.parent.name for path in tmp_path.glob(f"wounded/out/*/{SHARDS}"))
+    complete = sorted(path.parent.name for path in tmp_path.glob(f"faulty/out/*/{SHARDS}"))
     assert complete == ["checkpoint-4", "checkpoint-6", "checkpoint-8"]
-    arguments["resume"] = str(tmp_path / "wounded/out/checkpoint-4")
+    arguments["resume"] = str(tmp_path / "faulty/out/checkpoint-4")
     assert weights_and_loss(resume(warm, tmp_path / "resumed", arguments, 2)) == expected

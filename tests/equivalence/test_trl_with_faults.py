@@ -10,7 +10,7 @@ import pytest
 from support.generation_servers import COMPLETIONS
 from support.lazy import needs
 from support.training import fault, warm_starter
-from support.trl_runs import WoundedRun
+from support.trl_runs import RunWithFaults
 
 pytestmark = [pytest.mark.slow, needs("dev", "trl", "peft")]
 
@@ -34,7 +34,7 @@ EVALUATES = {"eval_strategy": "steps", "eval_steps": 2, "per_device_eval_batch_s
 )
 def test_workers_and_servers_die(arguments, warm, tmp_path: Path):
     generates = 9 if "steps_per_generation" in arguments else 3  # with evaluations, it dies in the one before
-    with WoundedRun(warm, tmp_path, **arguments) as run:
+    with RunWithFaults(warm, tmp_path, **arguments) as run:
         run.servers[0].fail("/reset_prefix_cache", [None, "die"])
         run.servers[1].fail(COMPLETIONS, [None, "die"])
         history = run.train(die=f"loss 2, reward {generates}, loss 4")
@@ -47,7 +47,7 @@ def test_workers_and_servers_die(arguments, warm, tmp_path: Path):
 @pytest.mark.parametrize("kind", ["grpo", "dpo"])
 def test_a_trainer_that_generates_by_itself_loses_workers(kind, warm, tmp_path: Path):
     more = {"num_iterations": 2} if kind == "grpo" else {}
-    with WoundedRun(warm, tmp_path, servers=0, kind=kind, **more) as run:
+    with RunWithFaults(warm, tmp_path, servers=0, kind=kind, **more) as run:
         run.train(die="loss 2", faults=fault([0], "forward", 3))
         assert run.kills == 2
         run.check_against_one_process()

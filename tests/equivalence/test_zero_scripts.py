@@ -72,10 +72,10 @@ def train_with_deepspeed(warm: Starter, folder: Path, arguments: dict, **variabl
 @pytest.mark.parametrize("stage", [2, 3])
 def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm: Starter, tmp_path: Path):
     arguments = {"stage": stage}
-    train_wounded = train_cold if stage == 2 else partial(train, warm)
-    wounded = train_wounded(tmp_path / "wounded", arguments, die="end 2 other, backward 5 main", COMPLETE_AT="3")
-    assert_close(wounded, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
-    assert_close(wounded, train_with_deepspeed(warm, tmp_path / "real", arguments), rtol=1e-4, atol=1e-5)
+    train_with_faults = train_cold if stage == 2 else partial(train, warm)
+    faulty = train_with_faults(tmp_path / "faulty", arguments, die="end 2 other, backward 5 main", COMPLETE_AT="3")
+    assert_close(faulty, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
+    assert_close(faulty, train_with_deepspeed(warm, tmp_path / "real", arguments), rtol=1e-4, atol=1e-5)
     output = (tmp_path / "alone/run/workers.log").read_text()
     assert ("step 3 has gradients that aren't finite" in output) == (stage < 3)
     assert ("empty tensor in place of each partitioned weight" in output) == (stage == 3)
@@ -86,19 +86,19 @@ def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm
 def test_all_workers_start_from_the_weights_of_rank_0(warm: Starter, tmp_path: Path):
     arguments = {"stage": 2, "plain": True}
     by_rank = "for weight in model.parameters(): weight.data += int(os.environ['RANK'])"
-    wounded = train(warm, tmp_path / "wounded", arguments, die="backward 3 other", COMPLETE_AT="4", SETUP=by_rank)
-    assert_close(wounded, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
+    faulty = train(warm, tmp_path / "faulty", arguments, die="backward 3 other", COMPLETE_AT="4", SETUP=by_rank)
+    assert_close(faulty, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
     real = train_with_deepspeed(warm, tmp_path / "real", arguments, SETUP=by_rank)
-    assert_close(wounded, real, rtol=1e-4, atol=1e-5)
+    assert_close(faulty, real, rtol=1e-4, atol=1e-5)
 
 
 def test_workers_train_different_blocks_in_bf16_and_resume_with_their_teacher(warm: Starter, tmp_path: Path):
     arguments = {"stage": 2, "plain": True, "trains_towers": True, "bf16": True, "use_cpu": True}
     arguments["gradient_accumulation_steps"] = 2
-    wounded = train(warm, tmp_path / "wounded", arguments, 3, "backward 2 other, update 5 main")
-    assert_close(wounded, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
+    faulty = train(warm, tmp_path / "faulty", arguments, 3, "backward 2 other, update 5 main")
+    assert_close(faulty, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
     arguments["resume"] = str(tmp_path / "alone/out/checkpoint-4")
-    assert_close(wounded, train(warm, tmp_path / "resumed", arguments), **EXACTLY)
+    assert_close(faulty, train(warm, tmp_path / "resumed", arguments), **EXACTLY)
 
 
 @pytest.mark.slow

@@ -78,9 +78,9 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
     assert "elaswave" not in run(sys.executable, "-c", unrelated).split(), "other jobs under torchrun are left alone"
     command = site / "bin/elaswave"
     assert "bitwise identical" in run(command, "demo", "--workers", "3")
-    (wounded,) = (tmp_path / "runs").glob("*demo*")
-    (wounded / "report.html").unlink()
-    run(command, "report", wounded)
-    assert (site / "elaswave/reports/page.css").read_text().strip() in (wounded / "report.html").read_text()
-    assert json.loads(run(command, "report", "--json", wounded))["recoveries"]
+    (faulty,) = (tmp_path / "runs").glob("*demo*")
+    (faulty / "report.html").unlink()
+    run(command, "report", faulty)
+    assert (site / "elaswave/reports/page.css").read_text().strip() in (faulty / "report.html").read_text()
+    assert json.loads(run(command, "report", "--json", faulty))["recoveries"]
     assert "rank" in run(command, "plan", "configs/train/gpt_tiny.toml", "--workers", "4", "--lose", "3")

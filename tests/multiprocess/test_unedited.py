@@ -125,8 +125,8 @@ def test_a_script_that_loses_processes_leaves_the_same_snapshot(job: ToyJob):
     shown, undisturbed = train(job, "undisturbed")
     assert shown.count("ddp_script.py keeps its 3 processes: if one fails, all restart") == 1
     assert "died" not in shown
-    shown, wounded = train(job, "wounded", SEVERAL)
-    assert wounded == undisturbed
+    shown, faulty = train(job, "faulty", SEVERAL)
+    assert faulty == undisturbed
     assert shown.count("SIGKILL; all processes began again after") == len(SEVERAL.split(",")), shown
     assert "Traceback" not in shown, "those that miss a process are not what went wrong"
 
@@ -297,8 +297,8 @@ def test_progress_resets_the_count_of_an_error_and_all_nodes_name_its_cause(job:
 @pytest.mark.slow
 def test_processes_lost_on_several_nodes_leave_the_same_snapshot(job: ToyJob):
     _, undisturbed = train(job, "undisturbed")
-    shown, wounded = train(job, "wounded", SEVERAL, nodes=3)
-    assert wounded == undisturbed
+    shown, faulty = train(job, "faulty", SEVERAL, nodes=3)
+    assert faulty == undisturbed
     assert shown.count("SIGKILL; all processes began again on 3 nodes") == len(SEVERAL.split(",")), shown
     assert "Traceback" not in shown
 

@@ -78,7 +78,7 @@ class MixedFaults:
         self.slow = {}  # factor and last step, by worker id
         self.hogs = {}  # victim and last step, by rank
         self.returns = {}  # the step before which a rank gets a new worker
-        self.harmed = []
+        self.victims = []
         self.node_ids = [f"node{node}" for node in range(NODES)]
         self.config = CONFIG | {"training": CONFIG["training"] | {"steps": self.num_steps}}
         self.emit("run", config=self.config, name="mixed", workers=WORKERS)
@@ -140,7 +140,7 @@ class MixedFaults:
         if self.step >= FIRST_FAULT and self.random.random() < self.fault_rate:
             # Most victims have had an earlier fault, which must not be taken for the cause.
             candidates = [worker for worker in self.training() if worker.rank > 0]
-            victim = self.random.choice([worker for worker in candidates if worker in self.harmed] or candidates)
+            victim = self.random.choice([worker for worker in candidates if worker in self.victims] or candidates)
             if self.random.random() < 0.7:
                 self.harm(self.random.choice(HARMLESS), victim)
             if self.random.random() < 0.45 and len(candidates) > 3:
@@ -182,7 +182,7 @@ class MixedFaults:
 
     def harm(self, what, victim):
         """Inject a fault that costs no worker."""
-        self.harmed.append(victim)
+        self.victims.append(victim)
         until = self.step + self.random.randrange(round(3 / self.fault_rate))
         if what == "slow" and victim.worker_id not in self.slow:
             self.slow[victim.worker_id] = self.random.choice((2, 3)), until

@@ -250,7 +250,7 @@ def run_to_end(
 
 
 def check_run(job: TrainJob, reference: Mapping[int, str]) -> History:
-    """Every step of the job has the bits of the unharmed one, and the run keeps all other promises, too."""
+    """Every step of the job has the bits of the fault-free one, and the run keeps all other promises, too."""
     history = job.history()
     assert digests(history) == reference, job.story()
     broken = violations(check(job.run_folder, reference=reference))

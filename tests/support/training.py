@@ -188,7 +188,7 @@ def digests(history: History) -> dict[int, str]:
 
 @cache
 def digests_alone(starter: Starter, steps: int) -> dict[int, str]:
-    """Digest of every step of one worker that nobody harmed."""
+    """Digest of every step of one worker without faults."""
     with tempfile.TemporaryDirectory() as folder:
         return digests(history_of(starter, Path(folder, "one"), workers=1, steps=steps))
 

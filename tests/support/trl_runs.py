@@ -13,7 +13,7 @@ from support.training import ROOT, MiniJob, Starter
 from elaswave.launch.agent.started_script import StartedScript
 
 
-class WoundedRun(ExitStack):
+class RunWithFaults(ExitStack):
     """Its servers answer at random, and are started again whenever they die."""
 
     def __init__(self, starter: Starter, folder: Path, workers: int = 2, servers: int = 2, **arguments):
@@ -69,7 +69,7 @@ class WoundedRun(ExitStack):
 
     def train(self, die="", faults=""):
         history, self.output = self._job(
-            "wounded", self._workers, self.servers, faults, DIE=die, COMPLETE_AT="1", MARKS=str(self.marks)
+            "faulty", self._workers, self.servers, faults, DIE=die, COMPLETE_AT="1", MARKS=str(self.marks)
         )
         return history
 
@@ -81,7 +81,7 @@ class WoundedRun(ExitStack):
         return [line for server in self.servers for line in server.answers()]
 
     def check_against_one_process(self):
-        """Its server refuses to answer with weights that have not answered for the same prompt in the wounded run."""
+        """Its server refuses to answer with weights that have not answered for the same prompt in the faulty run."""
         noted = [self.enter_context(StandInServer(self.folder / "answers", "noted"))] if self.servers else []
         (expected,) = results_in(self._job("alone", 1, noted)[1])
         assert set(results_in(self.output)) == {expected}, self.output

@@ -12,7 +12,7 @@ KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 
 
 @pytest.mark.parametrize(
-    ("wounded", "unharmed", "status", "told"),
+    ("faulty", "fault_free", "status", "told"),
     [
         (MadeUpRun(kills=KILLS), MadeUpRun(), 0, "Both runs are bitwise identical"),
         (MadeUpRun(kills=[Kill(rank=2, step=8)]), MadeUpRun(), 0, "Both runs are bitwise identical"),
@@ -21,10 +21,10 @@ KILLS = [Kill(rank=2, step=8, replaced_at=12)]
     ],
     ids=["a recovery with equal bits", "nobody takes the place", "nobody is lost", "other bits"],
 )
-def test_the_demo_ends(wounded, unharmed, status, told, torchrun, tmp_path: Path, monkeypatch, capsys):
+def test_the_demo_ends(faulty, fault_free, status, told, torchrun, tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "200")
-    runs = iter((wounded, unharmed))
+    runs = iter((faulty, fault_free))
 
     def run(folder: Path) -> int:
         made_up = next(runs)
@@ -37,5 +37,5 @@ def test_the_demo_ends(wounded, unharmed, status, told, torchrun, tmp_path: Path
     assert main(["demo"]) == status
     shown = capsys.readouterr().out
     assert shown.splitlines()[-1].startswith(told)
-    assert ("A new process has taken over rank 2 in step 12, committed" in shown) == (wounded.kills == KILLS)
-    assert len(list(tmp_path.glob("runs/*-demo/report.html"))) == bool(wounded.kills)
+    assert ("A new process has taken over rank 2 in step 12, committed" in shown) == (faulty.kills == KILLS)
+    assert len(list(tmp_path.glob("runs/*-demo/report.html"))) == bool(faulty.kills)

@@ -232,7 +232,7 @@ def test_in_the_midst_of_a_step(tmp_path: Path, sleeper: int) -> None:
 
 @pytest.mark.parametrize("rate", ["every_steps", "every_s"])
 def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> None:
-    def struck(seed: int, name: str) -> list[int]:
+    def injected_steps(seed: int, name: str) -> list[int]:
         fault = Fault(random=1, seed=seed, until=4000, **cast(Any, {rate: 20}))
         one, memory = nemesis(tmp_path / name, fault)
         one.observe([joined(rank, 2**30 + rank) for rank in range(3)])
@@ -241,10 +241,10 @@ def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> 
             one.observe([committed(step)])
         return [event["step"] for event in memory.events]
 
-    steps = struck(3, "a")
+    steps = injected_steps(3, "a")
     assert 150 < len(steps) < 250
-    assert steps == struck(3, "b")
-    assert steps != struck(4, "c")
+    assert steps == injected_steps(3, "b")
+    assert steps != injected_steps(4, "c")
 
 
 # -- orders -------------------------------------------------------------------------------------------------------

@@ -352,7 +352,7 @@ def test_a_new_run_sends_even_the_same_weights(only, tmp_path, monkeypatch):
     assert only.count("/update_weights") == 2
 
 
-def test_a_sealed_process_asks_nothing_and_sends_nothing(only, monkeypatch):
+def test_a_sandboxed_process_asks_nothing_and_sends_nothing(only, monkeypatch):
     monkeypatch.setattr("elaswave.launch.write_sandbox.is_sandboxed", lambda: True)
     worker = Worker(only)
     worker.pool.update_weights()

@@ -16,7 +16,7 @@ def test_the_wait_for_the_first_step_ends_with_it_with_the_seal_or_with_a_remedy
 ):
     monkeypatch.setenv(run_folder.RUN_FOLDER_VARIABLE, f"{tmp_path}{run_folder.LATER_TRAINING}2")
     monkeypatch.setattr(Deadline, "passed", lambda _: True)
-    arrival.wait_for_first_step()  # not sealed: it is one of the workers that have to compute that step
+    arrival.wait_for_first_step()  # not sandboxed: it is one of the workers that have to compute that step
     monkeypatch.setattr(write_sandbox, "is_sandboxed", lambda: True)
     with pytest.raises(DeadlineExceeded, match=r"first step.*elasticity\.start_timeout_s"):
         arrival.wait_for_first_step()

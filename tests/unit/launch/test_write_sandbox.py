@@ -1,4 +1,4 @@
-"""A sealed process changes no file that exists, however it tries; when it takes part, its open files go on."""
+"""A sandboxed process changes no file that exists, however it tries; when it takes part, its open files go on."""
 
 import contextlib
 import csv
@@ -120,8 +120,8 @@ def files():
     return subprocess.run(listing, shell=True, env={"PATH": os.defpath}, capture_output=True, check=True).stdout
 
 
-def sealed(work, *, in_steps=False):
-    """Do some work in a sealed fork of this process."""
+def sandboxed(work, *, in_steps=False):
+    """Do some work in a sandboxed fork of this process."""
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
@@ -151,20 +151,20 @@ def each(ways, *arguments):
 
 @pytest.mark.parametrize(("path", "in_steps"), [("out/file", False), ("out/file", True), ("out/removed-since", True)])
 def test_nothing_is_written_over_and_steps_create_nothing(path, in_steps):
-    sealed(each(WRITES, path), in_steps=in_steps)
+    sandboxed(each(WRITES, path), in_steps=in_steps)
 
 
 def test_the_beginning_of_a_script_creates_what_its_machine_lacks():
-    sealed(lambda: (os.makedirs("cache/model"), [write(f"cache/model/{name}") for name, write in WRITES.items()]))
+    sandboxed(lambda: (os.makedirs("cache/model"), [write(f"cache/model/{name}") for name, write in WRITES.items()]))
     assert set(os.listdir("cache/model")) == set(WRITES)
 
 
 def test_nothing_is_destroyed():
-    sealed(each(DESTROYS))
+    sandboxed(each(DESTROYS))
 
 
 def test_programs_destroy_nothing_and_run_freely_afterwards():
-    sealed(lambda: (each(PROGRAMS)(), write_sandbox.end(), PROGRAMS["rm"]()))
+    sandboxed(lambda: (each(PROGRAMS)(), write_sandbox.end(), PROGRAMS["rm"]()))
     assert not os.path.exists("out")
 
 
@@ -181,7 +181,7 @@ def test_scratch_files_are_read_back_until_the_process_takes_part():
         assert Path("out/file").read_text() == "trained"
         shutil.copy2("link", "copied", follow_symlinks=False)
 
-    sealed(work, in_steps=True)
+    sandboxed(work, in_steps=True)
 
 
 def test_temporary_folders_are_real():
@@ -191,7 +191,7 @@ def test_temporary_folders_are_real():
             assert torch.load(f"{folder}/best.pt").sum() == 3
 
     before = files()
-    sealed(work, in_steps=True)
+    sandboxed(work, in_steps=True)
     assert files() == before
 
 
@@ -204,7 +204,7 @@ def test_a_lock_of_a_cache_still_excludes_other_processes():
         filelock.FileLock("out/free lock").acquire(timeout=0)
 
     with filelock.FileLock("out/lock"):
-        sealed(work)
+        sandboxed(work)
 
 
 @pytest.mark.parametrize("mode", ["w", "a"])
@@ -223,14 +223,16 @@ def test_a_log_goes_on_at_its_end_when_its_process_becomes_the_main_one(mode, ca
             log.writerow([3])
 
     Path("log.csv").write_bytes(b"step\r\n1\r\n2\r\n")
-    sealed(work)
+    sandboxed(work)
     assert Path("log.csv").read_text().split() == ["step", "1", "2", "3"]
     assert capfd.readouterr().out == "shown\n"
 
 
-def test_files_that_were_open_before_are_sealed_too():
+def test_files_that_were_open_before_are_sandboxed_too():
     with open("log.csv", "w") as log:
-        sealed(lambda: (log.write("repeated\n"), write_sandbox.end(), log.write("new\n"), log.flush()), in_steps=True)
+        sandboxed(
+            lambda: (log.write("repeated\n"), write_sandbox.end(), log.write("new\n"), log.flush()), in_steps=True
+        )
     assert Path("log.csv").read_text() == "new\n"
 
 
@@ -245,7 +247,7 @@ def test_a_library_that_is_loaded_later_is_sandboxed_too(tmp_path):
         write_sandbox.end()
         save()
 
-    sealed(work)
+    sandboxed(work)
     assert Path("out/file").read_text() == ""
 
 
@@ -259,7 +261,7 @@ def test_nothing_of_the_sandbox_is_left_once_the_process_takes_part(tmp_path, mo
 
     monkeypatch.setenv("LD_PRELOAD", "libm.so.6")
     environment = dict(os.environ)
-    sealed(work)
+    sandboxed(work)
     assert Path("out/file").read_text() == "free\n"
     assert os.listdir(tmp_path / "temporary") == []
 
@@ -297,7 +299,7 @@ def test_a_long_replay_keeps_only_its_last_saves(tmp_path, monkeypatch):
         assert len([*(tmp_path / "temporary").rglob("weights")]) <= 5
 
     monkeypatch.setattr(folder, "KEPT_BYTES_MAX", 3000)
-    sealed(work, in_steps=True)
+    sandboxed(work, in_steps=True)
     assert os.listdir("out") == ["file"]
 
 
@@ -316,7 +318,7 @@ def test_a_replay_fills_the_caches_of_compilers(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     for name in ("XDG_CACHE_HOME", "TRITON_HOME", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR"):
         monkeypatch.delenv(name, raising=False)
-    sealed(work)
+    sandboxed(work)
     assert [(cache / "key/kernel").read_text() for cache in caches] == 3 * ["kernel\n"]
     assert Path("other").read_text() == "other"
 
@@ -332,13 +334,13 @@ def test_a_replay_downloads_a_kernel_from_the_hub_and_loads_it(variable, below, 
         ctypes.CDLL(str(repository / "kernel.so"))
 
     monkeypatch.setenv(variable, str(tmp_path / "cache"))
-    sealed(work, in_steps=True)
+    sandboxed(work, in_steps=True)
     assert (repository / "kernel.so").is_symlink()
 
 
 def test_a_child_program_moves_its_temporary_files_between_folders():
     code = "import os, tempfile as t; os.rename(t.mkstemp(dir=t.mkdtemp())[1], t.mkdtemp() + '/moved')"
-    sealed(lambda: subprocess.run([sys.executable, "-IS", "-c", code], check=True), in_steps=True)
+    sandboxed(lambda: subprocess.run([sys.executable, "-IS", "-c", code], check=True), in_steps=True)
 
 
 def test_a_spare_creates_nothing_before_the_first_workers_have_begun():
@@ -347,7 +349,7 @@ def test_a_spare_creates_nothing_before_the_first_workers_have_begun():
         write_sandbox.begin([], Path("began").absolute(), timeout_s=0)
         each(WRITES, "missing")()
 
-    sealed(work)
+    sandboxed(work)
 
 
 class Memmap:
@@ -452,7 +454,7 @@ def test_a_file_that_stays_open_keeps_what_it_had_and_gets_the_rest(writer_class
         writer.close()
 
     write([1, 2, 3])
-    sealed(lambda: write([4, 5]))
+    sandboxed(lambda: write([4, 5]))
     parts = [writer_class.read(name) for name in ("steps.data", "steps.2.data") if os.path.exists(name)]
     is_continued = writer_class in (Memmap, Sqlite)
     assert parts == ([[1, 2, 3, 4, 5]] if is_continued else [[1, 2, 3], [4, 5]])
@@ -466,7 +468,7 @@ def test_a_database_that_the_script_has_removed_begins_empty():
             connection.execute("create table steps (number)")
 
     create()
-    sealed(each({"create": create}))
+    sandboxed(each({"create": create}))
 
 
 def test_temporary_files_that_a_replay_has_written_are_named(capfd):
@@ -479,11 +481,11 @@ def test_temporary_files_that_a_replay_has_written_are_named(capfd):
         assert write_sandbox.has_temporary_files()
         write_sandbox.end()
 
-    sealed(work)
+    sandboxed(work)
     assert "/labels with untrained weights" in capfd.readouterr().err
 
 
 def test_without_the_library_one_line_says_what_is_at_risk(monkeypatch, capfd):
     monkeypatch.setattr(library, "load", lambda _: None)
-    sealed(lambda: (write_sandbox.tighten([]), write_sandbox.end(), sys.stderr.flush()), in_steps=True)
+    sandboxed(lambda: (write_sandbox.tighten([]), write_sandbox.end(), sys.stderr.flush()), in_steps=True)
     assert capfd.readouterr().err.count("may overwrite or remove") == 1

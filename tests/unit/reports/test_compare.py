@@ -18,7 +18,7 @@ def history(config=CONFIG, change=None, **kwargs):
     return build_history(events, config)
 
 
-def test_a_wounded_run_equals_the_healthy_one():
+def test_a_run_with_faults_equals_the_healthy_one():
     found = compare(history(kills=[Kill(rank=1, step=5)]), history(workers=2))
     assert (found.verdict, found.equal_steps, found.common_steps) == (Verdict.EQUAL, 20, 20)
     assert found.first_mismatch_step is None

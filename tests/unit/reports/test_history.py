@@ -96,15 +96,15 @@ def test_a_report_can_be_made_of_anything(events):
     assert page(report).startswith("<!doctype html>")
 
 
-WOUNDED = MadeUpRun(workers=3, steps=6, kills=[Kill(rank=1, step=2, replaced_at=4), Kill(rank=2, step=5)], spans=False)
+FAULTY = MadeUpRun(workers=3, steps=6, kills=[Kill(rank=1, step=2, replaced_at=4), Kill(rank=2, step=5)], spans=False)
 
 
 @settings(max_examples=80, deadline=None)
 @given(st.integers(0, 2**32), st.floats(0, 1), st.booleans())
 def test_a_report_can_be_made_of_what_is_left_of_a_run(seed, kept, config):
     draw = random.Random(seed).random
-    events = [event for event in WOUNDED.events if draw() < kept]
-    report = build_report(build_history(events, CONFIG if config else None), build_history(WOUNDED.events, CONFIG))
+    events = [event for event in FAULTY.events if draw() < kept]
+    report = build_report(build_history(events, CONFIG if config else None), build_history(FAULTY.events, CONFIG))
     as_json(report)
     assert page(report).startswith("<!doctype html>")
     for one in report.recoveries:

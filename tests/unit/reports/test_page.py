@@ -21,12 +21,12 @@ KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=0, step=15)]
 
 
 @pytest.fixture(scope="module")
-def wounded():
+def faulty():
     return build_report(build_history(MadeUpRun(kills=KILLS).events, CONFIG), build_history(MadeUpRun().events, CONFIG))
 
 
-def test_the_page_is_whole_and_needs_nothing_else(wounded):
-    text = page(wounded)
+def test_the_page_is_whole_and_needs_nothing_else(faulty):
+    text = page(faulty)
     assert texts_of(text)
     assert not re.search(r"(src|href)=|url\(|@import|<script|https?://", text)
     for name in (
@@ -75,8 +75,8 @@ def test_a_run_of_many_steps_and_ranks_stays_small():
     assert len(page(build_report(build_history(run.events)))) < 300_000
 
 
-def test_report_json_has_the_keys_that_others_rely_on(wounded):
-    values = json.loads(json.dumps(as_json(wounded), allow_nan=False))
+def test_report_json_has_the_keys_that_others_rely_on(faulty):
+    values = json.loads(json.dumps(as_json(faulty), allow_nan=False))
     assert values["config"] == CONFIG
     assert values["samples_lost"] == 0
     assert values["ok"] is True
@@ -103,8 +103,8 @@ def test_numbers_that_json_does_not_have_become_null():
     assert page(report)
 
 
-def test_the_trace_has_a_lane_per_worker_and_marks_faults(wounded):
-    events = json.loads(json.dumps(trace(wounded.history)))["traceEvents"]
+def test_the_trace_has_a_lane_per_worker_and_marks_faults(faulty):
+    events = json.loads(json.dumps(trace(faulty.history)))["traceEvents"]
     lanes = [event for event in events if event["name"] == "thread_name"]
     assert len(lanes) == 5
     assert len({(event["pid"], event["tid"]) for event in lanes}) == 5

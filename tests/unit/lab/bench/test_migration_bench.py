@@ -64,7 +64,7 @@ def test_targets_compare_moves_of_the_same_number(bench, first_s, state, met):
     assert [target["met"] for target in result["targets"]] == [met, met]
 
 
-def test_other_bits_than_those_of_an_unharmed_run_are_an_error(bench):
+def test_other_bits_than_those_of_a_run_without_faults_are_an_error(bench):
     digests = {1: "a", 2: "b"}, {1: "a", 2: "c", 3: "d"}, {1: "a", 2: "b", 3: "e"}
     ranks = [{"digests": one} for one in digests]
     with pytest.raises(BenchError, match="worker 1: the state of step 2"):
