@@ -61,9 +61,7 @@ def test_in_a_live_shard(starter: Starter, folder: Path, grid: tuple[str, ...], 
 def test_in_the_weights(starter: Starter, folder: Path, grid: tuple[str, ...]) -> None:
     rounds = [fault([1], part, what="flip", target="weights") for part in ("forward", "backward", "gather", "commit")]
     check_rounds(starter, folder, rounds, *grid, apart=2)
-    harmful = [
-        flip for flip in injected(folder) if flip["phase"] != "gather"
-    ]  # there, the step's weights are of no use
+    harmful = [flip for flip in injected(folder) if flip["phase"] != "gather"]  # there, the step's weights are unused
     found = {(what, rank, step) for what, rank, _, step in named(folder)}
     assert found == {("weights", 1, flip["version"]) for flip in harmful}
 

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 from support import warm
-from support.torchrun_job import ROOT, TrainJob
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 from test_generated_scripts import is_close, results_in
 
 SCRIPT = str(ROOT / "tests/support/process_group_script.py")
@@ -13,17 +13,14 @@ ELASTIC = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBA
 
 def run_unedited(folder, workers, script, variables, num_kills, **options):
     """Return the output. The folder's name `stock` asks for torchrun alone."""
-    with closing(TrainJob(folder)) as job:
-        if folder.name == "stock":
+    if folder.name == "stock":
+        with closing(TrainJob(folder)) as job:
             agent = job.stock_torchrun(workers, [script], variables)
-        else:
-            launcher = warm.TORCHRUN_FRAMEWORKS
-            agent = job.torchrun(
-                workers, command=[script], launcher=launcher, environment=ELASTIC | variables, **options
-            )
-        status = job.ended(agent, 240)
-        output = job.output(agent)
-    assert status == 0, output
+            assert job.ended(agent, 240) == 0, job.output(agent)
+            output = job.output(agent)
+    else:
+        options["launcher"] = warm.TORCHRUN_FRAMEWORKS
+        output = run_to_end(folder, workers, [script], ELASTIC | variables, timeout_s=240, **options)
     assert output.count("died: SIGKILL") == num_kills, output
     return output
 

@@ -9,33 +9,27 @@ from pathlib import Path
 
 import pytest
 from support import pretended, warm
-from support.torchrun_job import ROOT, TrainJob
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/ranks_script.py")
 GATHERS = str(ROOT / "tests/support/gathers_script.py")
 REDUCES = str(ROOT / "tests/support/reducing_script.py")
+FORKED = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
 WAITS = "the script needs rank"
 
 
-def start(job: TrainJob, workers: int = 3, restarts: int = 100, script: str = SCRIPT, **variables: str):
-    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", **variables}
-    return job.torchrun(
-        workers, command=[script], launcher=warm.TORCHRUN_FRAMEWORKS, restarts=restarts, environment=variables
-    )
+def run(folder: Path, *, fails=False, workers=3, restarts=100, script=SCRIPT, **variables: str) -> str:
+    options = {"launcher": warm.TORCHRUN_FRAMEWORKS, "restarts": restarts, "status": None if fails else 0}
+    output = run_to_end(folder, workers, [script], FORKED | variables, timeout_s=120, **options)
+    assert "as under torchrun" not in output, output
+    return output
 
 
-def run(folder: Path, *, fails: bool = False, **options) -> str:
-    with closing(TrainJob(folder)) as job:
-        agent = start(job, **options)
-        assert bool(job.ended(agent, 120)) is fails, job.story()
-        assert "as under torchrun" not in job.output(agent), job.output(agent)
-        return job.output(agent)
-
-
-def stop_in_wait(folder: Path, wait: str, **options) -> str:
+def stop_in_wait(folder: Path, wait: str, workers=3, script=SCRIPT, **variables: str) -> str:
     """No replacement comes, and the agent gets SIGTERM once it has shown `wait`."""
+    variables = FORKED | variables | {"STAYS_AWAY": "1", "ELASWAVE_SETTINGS": "--checkpoint.every_steps=100"}
     with closing(TrainJob(folder)) as job:
-        agent = start(job, STAYS_AWAY="1", ELASWAVE_SETTINGS="--checkpoint.every_steps=100", **options)
+        agent = job.torchrun(workers, command=[script], launcher=warm.TORCHRUN_FRAMEWORKS, environment=variables)
         job.wait_output(agent, wait)
         agent.send_signal(signal.SIGTERM)
         job.ended(agent)
@@ -177,7 +171,7 @@ def test_without_a_replacement_a_plain_loop_shrinks_with_the_same_bits(tmp_path)
 
 def run_with_further_node(folder: Path, **variables: str) -> tuple[str, list[int]]:
     """Returns the output, and the number of workers in each step."""
-    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "AWAITS_NODE": "1", **variables}
+    variables = {**FORKED, "AWAITS_NODE": "1", **variables}
     with closing(TrainJob(folder)) as job:
         variables["ELASWAVE_WORKERS"] = "3"  # the further node is smaller
         options = {"command": [SCRIPT], "launcher": warm.TORCHRUN_FRAMEWORKS, "environment": variables}

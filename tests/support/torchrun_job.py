@@ -10,7 +10,7 @@ from typing import Any
 from support.agents import Agents
 from support.paced import ASKED
 from support.training import digests, fault
-from support.warm import TORCHRUN, Process
+from support.warm import Process
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
@@ -225,26 +225,21 @@ def listeners(port: int) -> list[str]:
 
 
 def run_to_end(
-    folder: Path,
-    workers: int,
-    command,
-    environment,
-    *,
-    faults=(),
-    status=0,
-    meanwhile=None,
-    timeout_s=200,
-    launcher=TORCHRUN,
+    folder: Path, workers: int, command, environment, *, faults=(), status=0, meanwhile=None, timeout_s=200, **options
 ) -> str:
-    """The output of a job on one node; `faults`: arguments of `fault`; `meanwhile` gets the job and its agent."""
+    """The output of a job on one node; `faults`: arguments of `fault`; `meanwhile` gets the job and its agent.
+
+    A `status` of None accepts any failure. `options` are those of `torchrun`.
+    """
     with closing(TrainJob(folder)) as job:
         if faults:
             (folder / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
             environment = environment | {"ELASWAVE_FAULTS": str(folder / "faults.toml")}
-        agent = job.torchrun(workers, command=command, environment=environment, launcher=launcher)
+        agent = job.torchrun(workers, command=command, environment=environment, **options)
         if meanwhile:
             meanwhile(job, agent)
-        assert job.ended(agent, timeout_s) == status, job.story()
+        ended = job.ended(agent, timeout_s)
+        assert ended != 0 if status is None else ended == status, job.story()
         assert not faults or len(job.history().faults) == len(faults), job.story()
         return job.output(agent)
 
