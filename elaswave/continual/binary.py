@@ -1,4 +1,4 @@
-"""Variational continual learning with binary weights: what is trained are the fields that each weight feels.
+"""Variational continual learning with binary weights: each weight is trained through a real number, its field.
 
 Paper: https://arxiv.org/abs/2212.02846. A weight w is +1 or -1, with probability exp(beta theta w) / (2 cosh(beta
 theta)); its mean is tanh(beta theta). A task's objective is the expected log-likelihood, and the distance of the
@@ -34,7 +34,7 @@ def divergence(field: Tensor, prior: Tensor, beta: float) -> Tensor:
 
 
 def divergence_slope(field: Tensor, prior: Tensor, beta: float) -> Tensor:
-    """Return the gradient of `divergence` by the field: beta^2 (theta - theta') (1 - tanh^2), elementwise."""
+    """Return the gradient of the KL `divergence` by the field: beta^2 (theta - theta') (1 - tanh^2), elementwise."""
     return beta**2 * (field - prior) * moments(field, beta)[1]
 
 
@@ -44,7 +44,7 @@ def log_cosh(x: Tensor) -> Tensor:
 
 
 def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tensor:
-    """Sample a binary layer's outputs, divided by the root of its number of inputs.
+    """Sample the outputs of a linear layer with random +1/-1 weights, divided by the root of its number of inputs.
 
     Sums over many binary weights are Gaussian, so each output takes one draw.
 
@@ -52,8 +52,8 @@ def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tenso
     """
     mean, variance = moments(field, beta)
     width = field.shape[-2]
-    spread = (x.square() @ variance / width).clamp_min(1e-30).sqrt()
-    return x @ mean / math.sqrt(width) + noise * spread
+    std = (x.square() @ variance / width).clamp_min(1e-30).sqrt()
+    return x @ mean / math.sqrt(width) + noise * std
 
 
 def beta_at(step: int, anneal_steps: int, top: float = 10.0) -> float:
@@ -70,8 +70,8 @@ def perceptron_loss(field: Tensor, x: Tensor, y: Tensor, beta: float = 1.0) -> T
     `field` is (runs, inputs), `x` (runs, patterns, inputs) and `y` (runs, patterns), both of +1 and -1.
     """
     mean, variance = moments(field, beta)
-    sums = (mean[:, None] @ x.mT)[:, 0]  # rows times matrices: several times faster than matrices times columns
-    margin = y * sums / variance.sum(1, keepdim=True).sqrt()
+    mean_output = (mean[:, None] @ x.mT)[:, 0]  # rows times matrices: several times faster than matrices times columns
+    margin = y * mean_output / variance.sum(1, keepdim=True).sqrt()
     return -torch.special.log_ndtr(margin).sum(1)
 
 
@@ -110,25 +110,26 @@ class FieldAdam(ByParameter):
         anneal_steps: int = 0,  # as in the model: steps over which the inverse temperature rises; 0: it is always 1
         weight_decay: float = 0.0,  # decoupled, times the learning rate
     ) -> None:
+        """Store Adam's options, and those of the KL penalty that keeps binary weights near their prior."""
         defaults = {"lr": lr, "beta1": beta1, "beta2": beta2, "eps": eps, "strength": strength}
         defaults |= {"task_ends": tuple(task_ends), "by_step": by_step, "anneal_steps": anneal_steps}
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
-        """Take an Adam step on one parameter, pulled towards its prior, and renew the prior each step or task."""
-        first = state["exp_avg"]
-        second = state["exp_avg_sq"]
+        """Take an Adam step on the loss plus the KL penalty to the prior, and renew the prior each step or task."""
+        exp_avg = state["exp_avg"]
+        exp_avg_sq = state["exp_avg_sq"]
         prior = state["prior"]
         if group["strength"] and (step > 1 or not group["by_step"]):
-            slope = divergence_slope(weight, prior, beta_at(step, group["anneal_steps"]))
-            gradient = gradient.add(slope, alpha=group["strength"])
+            kl_gradient = divergence_slope(weight, prior, beta_at(step, group["anneal_steps"]))
+            gradient = gradient.add(kl_gradient, alpha=group["strength"])
         if group["by_step"]:
             prior.copy_(weight)
-        first.mul_(group["beta1"]).add_(gradient, alpha=1 - group["beta1"])
-        second.mul_(group["beta2"]).addcmul_(gradient, gradient, value=1 - group["beta2"])
+        exp_avg.mul_(group["beta1"]).add_(gradient, alpha=1 - group["beta1"])
+        exp_avg_sq.mul_(group["beta2"]).addcmul_(gradient, gradient, value=1 - group["beta2"])
         if group["weight_decay"]:
             weight.mul_(1 - group["lr"] * group["weight_decay"])
-        root = second.div(1 - group["beta2"] ** step).sqrt_().add_(group["eps"])
-        weight.addcdiv_(first, root, value=-group["lr"] / (1 - group["beta1"] ** step))
+        denominator = exp_avg_sq.div(1 - group["beta2"] ** step).sqrt_().add_(group["eps"])
+        weight.addcdiv_(exp_avg, denominator, value=-group["lr"] / (1 - group["beta1"] ** step))
         if step in group["task_ends"] and not group["by_step"]:
             prior.copy_(weight)

@@ -1,11 +1,35 @@
-"""CLASSP: the more a weight has been updated, the less it moves. Its sums of gradients remember all tasks.
+"""CLASSP: an optimizer against catastrophic forgetting, which needs no task boundaries and no old samples.
 
-Algorithm 1 of https://arxiv.org/abs/2405.09637, whose sum, unlike equation 1, includes the current gradient:
+Training on a new task overwrites the weights that earlier tasks rely on. CLASSP keeps one sum A of past gradients for
+each weight w. A weight with a large sum has mattered, so it takes small steps. A weight with a small gradient g is not
+updated, so it stays free for later tasks. The rule is algorithm 1 of https://arxiv.org/abs/2405.09637, whose sum,
+unlike that of equation 1, includes the current gradient:
 
-    if g^2 > threshold:   A += |g|^p;   w -= lr * g / (eps + A)^(1/p)
+    if g^2 > threshold:
+        A += |g|^p
+        w -= lr * g / (eps + A)^(1/p)
 
 The code published with the paper computes something else: thresholds below 1 have no effect there, and p only changes
 the root. Useful thresholds are therefore small here (1e-8 to 1e-5 for losses averaged over a batch).
+
+In this example, the first weight's second step is half as long as its first, and the other weight never moves:
+
+    >>> import torch
+    >>> from elaswave.continual.classp import CLASSP
+    >>> weights = torch.zeros(2)
+    >>> optimizer = CLASSP([weights], lr=0.1, threshold=1e-6)
+    >>> for _ in range(2):
+    ...     weights.grad = torch.tensor([1.0, 1e-4])
+    ...     optimizer.step()
+    ...     print(weights)
+    tensor([-0.1000,  0.0000])
+    tensor([-0.1500,  0.0000])
+
+The rule is elementwise, and the sums are ordinary optimizer state. So a job shards, snapshots and restores them as it
+does Adam's moments.
+
+Read next: `CLASSP.update` has the rule, and the base class `ByParameter` has the loop over the parameters.
+`examples/tasks.py` is a complete script, and `ewc.py` has the method for tasks with known boundaries.
 """
 
 from collections.abc import Iterable
@@ -45,6 +69,7 @@ class CLASSP(ByParameter):
         later_threshold: float | None = None,  # the threshold after these steps; None: no change
         weight_decay: float = 0.0,  # times the weight, added to the gradient before all else, as AdaGrad does
     ) -> None:
+        """Store the options of the update rule as the defaults of all parameter groups."""
         defaults = {"lr": lr, "threshold": threshold, "eps": eps, "power": power, "apply_decay": apply_decay}
         defaults |= {"first_task_steps": first_task_steps, "later_threshold": later_threshold}
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
@@ -56,20 +81,19 @@ class CLASSP(ByParameter):
         """
         is_first_task = step <= group["first_task_steps"]
         power = group["power"]
-        total = state["grad_sum"]
+        grad_sum = state["grad_sum"]
         if group["weight_decay"]:
             gradient = gradient.add(weight, alpha=group["weight_decay"])
-        later = group["later_threshold"]
-        if threshold := group["threshold"] if is_first_task or later is None else later:
-            is_large = (
-                (gradient.square() - threshold).sign().clamp(min=0.0)
-            )  # a mask of 0 and 1; a NaN gradient stays NaN
-            gradient = gradient * is_large
+        later_threshold = group["later_threshold"]
+        if threshold := group["threshold"] if is_first_task or later_threshold is None else later_threshold:
+            # A mask of 0 and 1; a NaN gradient stays NaN.
+            above_threshold = (gradient.square() - threshold).sign().clamp(min=0.0)
+            gradient = gradient * above_threshold
         if power == 2:
-            total.addcmul_(gradient, gradient)
+            grad_sum.addcmul_(gradient, gradient)
         else:
-            total.add_(gradient.abs().pow(power))
+            grad_sum.add_(gradient.abs().pow(power))
         if is_first_task or not group["apply_decay"]:
             weight.add_(gradient, alpha=-group["lr"])
         else:
-            weight.addcdiv_(gradient, (total + group["eps"]).pow(1 / power), value=-group["lr"])
+            weight.addcdiv_(gradient, (grad_sum + group["eps"]).pow(1 / power), value=-group["lr"])

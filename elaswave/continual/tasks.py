@@ -25,7 +25,7 @@ from elaswave.base.plugins import import_optional
 
 SYMBOLS = " abcdefghijklmnopqrstuvwxyz0#()._"
 """The alphabet of the texts. Letters become lower case, digits 0, and any run of other characters a single space."""
-CONTEXT = 6  # characters from which the next one is to be told
+CONTEXT = 6  # characters from which the next one is predicted
 DOMAINS = {"prose": ("*.py",), "code": ("*.py",), "tables": ("encodings/cp*.py", "encodings/iso8859*.py")}
 """Patterns for the files of each text domain in the standard library."""
 _CHARACTERS = 100_000
@@ -38,13 +38,13 @@ def domain_text(domain: str) -> str:
     parts = list[str]()
     for path in (path for pattern in DOMAINS[domain] for path in sorted(library.glob(pattern))):
         text = path.read_text(encoding="utf-8", errors="replace")
-        parts.append(plain(text if domain == "tables" else _part(ast.parse(text), domain)))
+        parts.append(plain(text if domain == "tables" else _docstrings_or_code(ast.parse(text), domain)))
         if sum(map(len, parts)) >= _CHARACTERS:
             break
     return re.sub(" +", " ", " ".join(parts))[:_CHARACTERS]
 
 
-def _part(tree: ast.Module, domain: str) -> str:
+def _docstrings_or_code(tree: ast.Module, domain: str) -> str:
     """Return a program's docstrings for "prose"; otherwise its code, without comments and with all strings empty."""
     nodes = list(ast.walk(tree))
     if domain == "prose":
@@ -69,8 +69,8 @@ def windows(domain: str, count: int, generator: np.random.Generator) -> tuple[Te
     """
     symbols = torch.tensor([SYMBOLS.index(letter) for letter in domain_text(domain)])
     starts = torch.from_numpy(generator.choice(len(symbols) - CONTEXT, count, replace=False))
-    places = symbols[starts[:, None] + torch.arange(CONTEXT + 1)]  # (count, CONTEXT + 1)
-    return functional.one_hot(places[:, :-1], len(SYMBOLS)).flatten(1).float(), places[:, -1]
+    window_symbols = symbols[starts[:, None] + torch.arange(CONTEXT + 1)]  # (count, CONTEXT + 1)
+    return functional.one_hot(window_symbols[:, :-1], len(SYMBOLS)).flatten(1).float(), window_symbols[:, -1]
 
 
 TEST_SAMPLES = 597
@@ -118,8 +118,11 @@ def split_digits(seed: int, *, by_domain: bool = False) -> list[Task]:
         for name in ("train", "test"):
             x = getattr(base, f"{name}_x")
             y = getattr(base, f"{name}_y")
-            kept = (y == first) | (y == second)
-            parts |= {f"{name}_x": x[kept], f"{name}_y": (y[kept] == second).long() if by_domain else y[kept]}
+            is_of_task = (y == first) | (y == second)
+            parts |= {
+                f"{name}_x": x[is_of_task],
+                f"{name}_y": (y[is_of_task] == second).long() if by_domain else y[is_of_task],
+            }
         tasks.append(Task(**parts))
     return tasks
 
@@ -177,6 +180,7 @@ def _digits(seed: int) -> Task:
 
 
 def _split(x: np.ndarray, y: np.ndarray, seed: int) -> Task:
+    """Split samples into a task's training and test set, with the same share of each class in both."""
     split = scikit_learn("model_selection").train_test_split
     train_x, test_x, train_y, test_y = split(x, y, test_size=TEST_SAMPLES, random_state=seed, stratify=y)
     return Task(

@@ -32,6 +32,7 @@ class Patches(nn.Module):
     """The Mixer's first layer, which cuts an image into square patches and embeds each patch."""
 
     def __init__(self, config: Model) -> None:
+        """Create the linear embedding of an image's square patches, and its dropout."""
         super().__init__()
         self.patch = config.patch
         self.side = math.isqrt(config.sequence_length)
@@ -52,6 +53,7 @@ class Mixing(nn.Module):
     """A Mixer block: an MLP across the patches, then an MLP across the channels, each with a residual connection."""
 
     def __init__(self, config: Model, layer: int) -> None:
+        """Create an MLP-Mixer block: a norm, an MLP and a dropout across the patches, and the same across channels."""
         super().__init__()
         self.norm_1 = nn.LayerNorm(config.width)
         self.norm_2 = nn.LayerNorm(config.width)
@@ -91,8 +93,8 @@ class _Classifier:
 
         Their costs are multiplications per image.
         """
-        first, inner, last = self.names
-        names = [first, *(f"{inner}.{number}" for number in range(self._config.layers)), last]
+        first, middle, last = self.names
+        names = [first, *(f"{middle}.{number}" for number in range(self._config.layers)), last]
         named = enumerate(zip(names, self._costs, strict=True))
         return [LayerSpec(partial(self._layer, position), name=name, cost=cost) for position, (name, cost) in named]
 
@@ -129,11 +131,11 @@ class BinaryLinear(StreamUser):
     inverse temperature rises; 0: it is always 1.
     """
 
-    def __init__(self, inner: int, outer: int, *, layer: int, anneal_steps: int = 0) -> None:
+    def __init__(self, fan_in: int, fan_out: int, *, layer: int, anneal_steps: int = 0) -> None:
         super().__init__()
         self.layer = layer
         self.anneal_steps = anneal_steps
-        self.field = nn.Parameter(torch.randn(inner, outer))
+        self.field = nn.Parameter(torch.randn(fan_in, fan_out))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, in) -> (batch, out)
         """Sample the outputs of the random binary weights; in evaluation, use the signs of their fields as weights."""
@@ -183,13 +185,13 @@ class Perceptron(_Classifier):
         linear = self._linear(config.width if position else config.sequence_length, config.width, position)
         return Hidden(linear) if position else Grey(config, linear)
 
-    def _linear(self, inner: int, outer: int, layer: int) -> nn.Module:
-        return nn.Linear(inner, outer)
+    def _linear(self, fan_in: int, fan_out: int, layer: int) -> nn.Module:
+        return nn.Linear(fan_in, fan_out)
 
 
 class BinaryPerceptron(Perceptron):
-    def _linear(self, inner: int, outer: int, layer: int) -> nn.Module:
-        return BinaryLinear(inner, outer, layer=layer, anneal_steps=self._config.anneal_steps)
+    def _linear(self, fan_in: int, fan_out: int, layer: int) -> nn.Module:
+        return BinaryLinear(fan_in, fan_out, layer=layer, anneal_steps=self._config.anneal_steps)
 
 
 # Images of handwritten digits, 8 by 8 pixels, from scikit-learn; real data without a download.
@@ -208,6 +210,7 @@ class Digits:
     repeatable = True
 
     def __init__(self, config: Config) -> None:
+        """Load scikit-learn's digit images, with their grey values scaled to the model's vocabulary."""
         check_model(config.model)
         package = find_spec("sklearn")
         if package is None or package.origin is None:
@@ -244,6 +247,7 @@ class PermutedDigits(Digits):
     """The digits, with their pixels in another order for each `number`."""
 
     def __init__(self, config: Config, number: int = 0) -> None:
+        """Load the digits, and permute their pixels in an order that follows from the seed and the task's `number`."""
         super().__init__(config)
         key = mix(mix(config.training.seed) ^ number)
         order = [permute(pixel, PIXELS, key) for pixel in range(PIXELS)]
@@ -254,6 +258,7 @@ class Clusters(Digits):
     """A data set of random points in ten clusters, shaped like the digit images. Each `number` has other clusters."""
 
     def __init__(self, config: Config, number: int = 0) -> None:
+        """Draw the points of task `number`, and store each as grey values followed by the number of its cluster."""
         check_model(config.model)
         points, classes = clusters(mix(mix(config.training.seed) ^ number) % 2**32)
         grey = np.rint(points * (config.model.vocabulary - 1)).astype(np.int64)
@@ -269,6 +274,7 @@ class _MnistTask(Digits):
     pixel_map: ClassVar[mnist.PixelMap]
 
     def __init__(self, config: Config, number: int = 0) -> None:
+        """Load the permuted or rotated MNIST images of task `number`, each row with its digit at the end."""
         check_model(config.model, mnist.PIXELS)
         if config.model.vocabulary != mnist.WHITE + 1:
             raise ConfigError("model.vocabulary", config.model.vocabulary, f"MNIST has {mnist.WHITE + 1} grey values")

@@ -13,8 +13,8 @@ from support.lazy import needs
 from support.training import Starter, check_resume, digests, fault, history_of
 
 from elaswave.config import Config, load
-from elaswave.lab.bench.campaign import Case, JobShape, run_case
-from elaswave.lab.bench.schedules import random_faults
+from elaswave.lab.bench.fault_injection.campaign import Case, JobShape, run_case
+from elaswave.lab.bench.fault_injection.schedules import random_faults
 from elaswave.reports.history import History, config_toml
 
 GRID = JobShape(stages=2, replicas=2)
@@ -30,7 +30,7 @@ Alone = Callable[[str], History]
 
 @pytest.fixture(scope="module")
 def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
-    """Gives the unharmed run of one worker of a payload."""
+    """Gives the fault-free run of one worker of a payload."""
 
     @cache
     def run_alone(name: str) -> History:
@@ -51,7 +51,7 @@ def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alo
     played = run_case(starter, folder, case, alone(name), timeout_s=200)
     assert not played.failure, f"{name}, seed {seed}\n{played.failure}"
     assert played.mismatches == 0
-    assert played.tally["faults"]
+    assert played.counts["faults"]
 
 
 @pytest.mark.slow
@@ -82,7 +82,7 @@ def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> N
     config = config_toml(values)
     alone = history_of(starter, tmp_path / "alone", workers=1, config=config)
     faults = fault([1], "commit", 4) + fault([0], "backward", 9)
-    wounded = history_of(starter, tmp_path / "wounded", config=config, faults=faults, replace=False)
-    assert len(wounded.faults) == 2
+    faulty = history_of(starter, tmp_path / "faulty", config=config, faults=faults, replace=False)
+    assert len(faulty.faults) == 2
     assert len(digests(alone)) == 12
-    assert digests(wounded) == digests(alone)
+    assert digests(faulty) == digests(alone)

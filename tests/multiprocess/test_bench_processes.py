@@ -10,8 +10,8 @@ import pytest
 
 from elaswave.base import linux
 from elaswave.errors import BenchError
-from elaswave.lab.bench.forked import FORK, Child
-from elaswave.lab.bench.jobs import Processes
+from elaswave.lab.bench.harness.forked import FORK, Child
+from elaswave.lab.bench.harness.jobs import Processes
 
 SCRIPT = """
 import json, os, signal, subprocess, sys
@@ -53,7 +53,7 @@ def test_close_ends_everything_and_removes_the_folder() -> None:
         os.close(pidfd)
 
 
-def test_a_process_that_ends_by_itself_is_told_with_its_last_words() -> None:
+def test_a_process_that_ends_by_itself_is_reported_with_its_last_output() -> None:
     with Processes() as processes:
         (processes.folder / "short.py").write_text("raise SystemExit('no torch here')")
         processes.start("agent", "short", [], {})

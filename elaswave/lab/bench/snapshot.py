@@ -10,10 +10,10 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.engines.selection import pipeline_of
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import sizes
-from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
-from elaswave.lab.bench.trainers import LayersTrainer, node_service
-from elaswave.lab.bench.turns import Contender, take_turns
+from elaswave.lab.bench.harness.result import Measured, Result, at_most, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.round_robin import Contender, time_round_robin
+from elaswave.lab.bench.workloads import sizes
+from elaswave.lab.bench.workloads.trainers import PipelineTrainer, node_service
 
 NONE = "no copies"
 DEFAULT = "state, 2 copies"
@@ -44,6 +44,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Time jobs with and without snapshots of the optimizer state, on one model or on each of the `--sizes`."""
     if arguments.sizes and arguments.config:
         raise ConfigError("--config", arguments.config, "names a model, and so does --sizes: leave one of them out")
     base = load(arguments.config) if arguments.config else from_mapping({})
@@ -54,18 +55,23 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _measure(
-    arguments: argparse.Namespace, configs: Mapping[str, Config], result: Callable[[Measured], Result]
+    arguments: argparse.Namespace, configs: Mapping[str, Config], make_result: Callable[[Measured], Result]
 ) -> Measured:
-    """Time a job for each config in turns. `result` builds the figures so far if the bench is stopped early."""
+    """Time a job for each config in turns. `make_result` builds the figures so far if the bench is stopped early."""
     jobs = {
         name: Contender(
             service=partial(node_service, f"snapshot-{name}", config, arguments.workers),
-            start=lambda worker, config=config: Sender(config),
+            start=lambda worker, config=config: SnapshotTrainer(config),
         )
         for name, config in configs.items()
     }
-    size = {"workers": arguments.workers, "steps": arguments.steps, "repetitions": arguments.repetitions}
-    return take_turns(jobs, **size, result=result)
+    return time_round_robin(
+        jobs,
+        workers=arguments.workers,
+        steps=arguments.steps,
+        repetitions=arguments.repetitions,
+        make_result=make_result,
+    )
 
 
 def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
@@ -123,7 +129,7 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
     )
 
 
-class Sender(LayersTrainer):
+class SnapshotTrainer(PipelineTrainer):
     def figures(self) -> dict[str, float | None]:
         """Return the MiB that this worker sends to its neighbours per step for snapshots, computed from its shard."""
         shards = pipeline_of(self.job).shards

@@ -16,13 +16,22 @@ import numpy as np
 from elaswave.base.formatting import counted
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
-from elaswave.lab.bench.result import PROGRESS, Result, Target, at_least, at_most, paired_ratios, spread, summary
+from elaswave.lab.bench.harness.result import (
+    PROGRESS,
+    Result,
+    Target,
+    at_least,
+    at_most,
+    paired_ratios,
+    spread,
+    summary,
+)
 from elaswave.lab.policies import TITLES
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
 
 if TYPE_CHECKING:  # needs torch
-    from elaswave.lab.bench.throughput_emulated import Emulated
+    from elaswave.lab.bench.parts.throughput_emulated import Emulated
 
 SEED = 0
 WITH_DVFS = "elaswave with DVFS"
@@ -85,8 +94,8 @@ def run(arguments: argparse.Namespace) -> Result:
     return time_jobs(arguments.jobs, schedule) if arguments.jobs else simulate(arguments, schedule)
 
 
-def words_of(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the words by which each row of a result with this config says how it was taken, and whose code ran."""
+def labels_of(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the labels that tables show for a result's rows, which say how each was measured and whose code ran."""
     if "grids" in config:  # of real jobs, in which "torchft" is torchft itself
         return {
             **{f"{name}'s policy": title for name, title in TITLES.items()},
@@ -107,29 +116,31 @@ def lead_over(result: Result, rival: str) -> str:
     Raises LookupError if the result lacks a case, as the first one has the largest lead.
     """
     cases = result.config["cases"]
-    goes_on = [case for case in cases if result.contenders[f"{rival}, {case}"]["share_of_bound"].max > 0]
-    leads = sorted(result.ratios[f"{OURS} / {rival}, {case}"].median for case in goes_on)
+    surviving_cases = [case for case in cases if result.contenders[f"{rival}, {case}"]["share_of_bound"].max > 0]
+    leads = sorted(result.ratios[f"{OURS} / {rival}, {case}"].median for case in surviving_cases)
     return f"{leads[0]:.2f}x to {leads[-1]:.2f}x in {counted(len(leads), 'case')}"
 
 
 def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
     """Time real jobs of every contender on these grids, and return their throughput in each phase."""
-    from elaswave.lab.bench import contenders, paced
-    from elaswave.lab.bench import throughput_jobs as jobs
-    from elaswave.lab.bench.miniature import Starter
+    from elaswave.lab.bench.harness.local_job import Starter
+    from elaswave.lab.bench.parts import mttr_contenders
+    from elaswave.lab.bench.parts import throughput_jobs as jobs
+    from elaswave.lab.bench.workloads import fixed_time_layers
 
     config = {
         "schedule": str(schedule),
-        "layer_s": paced.DEVICE_LAYER_S,
+        "layer_s": fixed_time_layers.DEVICE_LAYER_S,
         "grids": {name: asdict(JOB_GRIDS[name]) for name in grids},
     }
     result = Result(
         bench="throughput",
         config=config,
         ratio_metric="throughput",
-        words=words_of(config),
+        words=labels_of(config),
         notes=[
-            f"real jobs whose layers sleep: {1e3 * paced.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
+            f"real jobs whose layers sleep: {1e3 * fixed_time_layers.DEVICE_LAYER_S:g} ms in forward, "
+            "twice that in backward",
             "share_of_bound: micro-batches per second over those of our healthy job without DVFS, per healthy worker",
             "what is not sleep shares this machine's cores: it favours fewer workers, whose share may exceed 1",
             f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
@@ -138,8 +149,8 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
             "torchft: its own code; its global batch follows the number of workers",
         ],
     )
-    PROGRESS.so_far = lambda: result
-    with closing(Starter(paced.__name__, contenders.__name__)) as starter:
+    PROGRESS.partial_result = lambda: result
+    with closing(Starter(fixed_time_layers.__name__, mttr_contenders.__name__)) as starter:
         for name in grids:
             grid = JOB_GRIDS[name]
             rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
@@ -175,7 +186,7 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             "emulated_update": MACHINE.update,
         },
         ratio_metric="throughput",
-        words=words_of({}),
+        words=labels_of({}),
         notes=[
             "simulated: our versions of the policies under a virtual clock; recoveries are not in it, see bench mttr",
             "share_of_bound: throughput over (N - k) / N of the full grid's under the same schedule; filled bubbles "
@@ -187,9 +198,9 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             f"{LARGE_RANKS} ranks and more: one draw. 0: the policy cannot continue, and has no ratio",
         ],
     )
-    PROGRESS.so_far = lambda: result
+    PROGRESS.partial_result = lambda: result
     for case in CASES:
-        PROGRESS.tell(f"{case}: simulated")
+        PROGRESS.report(f"{case}: simulated")
         draws = range(1 if case.grid.ranks >= LARGE_RANKS else arguments.draws)
         outcomes = [compare(case.grid, lost_ranks(case, draw), schedule) for draw in draws]
         for name in outcomes[0]:
@@ -197,26 +208,26 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             shares["share_of_healthy"] = spread(by_policy[name].of_healthy for by_policy in outcomes)
             result.contenders[f"{name}, {case}"] = shares
         for rival in RIVALS:
-            if each := paired_ratios(
+            if ratios := paired_ratios(
                 *([by_policy[name].throughput for by_policy in outcomes] for name in (OURS, rival))
             ):
-                result.ratios[f"{OURS} / {rival}, {case}"] = spread(each)
+                result.ratios[f"{OURS} / {rival}, {case}"] = spread(ratios)
         result.targets += targets_of(case, result)
     for rival, title in TITLES.items():
         with suppress(LookupError):  # it goes on in no case
             result.notes.append(f"simulated throughput over {title}: {lead_over(result, rival)}")
     skipped = {"emulated": arguments.no_emulation, "paced": arguments.no_pacing}
-    for how, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
-        for case in () if skipped[how] else cases:
-            from elaswave.lab.bench.throughput_emulated import emulate
+    for mode, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
+        for case in () if skipped[mode] else cases:
+            from elaswave.lab.bench.parts.throughput_emulated import emulate
 
-            PROGRESS.tell(f"{case}: {how}")
+            PROGRESS.report(f"{case}: {mode}")
             rows = emulate(case.grid, lost_ranks(case, 0), schedule, MACHINE, unit_s=unit_s)
             for name, row in rows.items():
                 figures = {"step": row.measured, "step_simulated": row.simulated}
                 if unit_s:
                     figures |= {"overshoot": row.overshoot, "accepted": float(row.accepted)}
-                result.contenders |= summary({f"{name}, {case}, {how}": figures})
+                result.contenders |= summary({f"{name}, {case}, {mode}": figures})
             if unit_s:
                 result.targets += pacing_targets(case, rows)
             else:
@@ -253,8 +264,8 @@ def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterato
 def targets_of(case: LossCase, result: Result) -> Iterator[Target]:
     """Yield one case's targets: our throughput is near what the survivors could do at best, and no rival is ahead.
 
-    Both must hold in every draw of failed ranks. On the paper's grid, two rivals must instead be behind by
-    `PAPER_GOALS`.
+    Both must hold in every draw of failed ranks. On the paper's grid, two rivals must instead be slower by the factors
+    in `PAPER_GOALS`.
     """
     paper = case.grid == PAPER
     goal = PAPER_BOUND_GOAL if paper else BOUND_GOAL

@@ -53,6 +53,7 @@ class Played:
 
 
 def _flops_per_s(operation: Operation, speeds: Speeds) -> float:
+    """Return the assumed FLOP/s of a kernel: that of matrix products, or of the matching attention kernel."""
     if operation.kind is not Kind.ATTENTION:
         return speeds.product_flops
     if operation.name.endswith("backward"):
@@ -80,7 +81,7 @@ def _issuing_s(operation: Operation, speeds: Speeds) -> float:
     return operation.python_calls * speeds.python_s + operation.host_calls * speeds.call_s + launch_s
 
 
-def _far_share(operation: Operation, setup: Setup) -> float:
+def _remote_share(operation: Operation, setup: Setup) -> float:
     """Return the share of an exchange's workers that are on other hosts."""
     ranks = operation.ranks or range(setup.workers)
     # The recorded worker is rank 0, so its host has the ranks below `per_node`.
@@ -88,23 +89,25 @@ def _far_share(operation: Operation, setup: Setup) -> float:
 
 
 def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[float, float]:
-    """Return the seconds that an exchange's bytes take on the links within the host, and on the network.
+    """Return the seconds that a collective's bytes take on NVLink within the host, and on the network.
 
     A collective runs in rings, which enter each host by the network cards of all the workers that it has there.
     """
-    far_share = _far_share(operation, setup)
+    remote_share = _remote_share(operation, setup)
     if operation.kind is Kind.SHIFT:
-        return operation.num_bytes * (1 - far_share) / speeds.nvlink, operation.num_bytes * far_share / speeds.network
+        return operation.num_bytes * (
+            1 - remote_share
+        ) / speeds.nvlink, operation.num_bytes * remote_share / speeds.network
     size = len(operation.ranks) or setup.workers
-    cards = round(size * (1 - far_share))
+    cards = round(size * (1 - remote_share))
     received = operation.num_bytes * (1 - 1 / size)
-    return (cards > 1) * received / speeds.nvlink, (far_share > 0) * received / (speeds.network * cards)
+    return (cards > 1) * received / speeds.nvlink, (remote_share > 0) * received / (speeds.network * cards)
 
 
 def _resource_of(operation: Operation, setup: Setup) -> str:
     """Return the hardware that an operation occupies, on which operations of different streams take turns."""
     resource = RESOURCES.get(operation.kind, "host")
-    return NETWORK if resource == LINKS and _far_share(operation, setup) else resource
+    return NETWORK if resource == LINKS and _remote_share(operation, setup) else resource
 
 
 def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
@@ -136,6 +139,7 @@ class _Device:
     """Executes what the host has issued; `ends` and `durations` are in seconds, by index of the operation."""
 
     def __init__(self, operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> None:
+        """Set up a simulated GPU with empty streams, and compute how long each recorded operation takes alone."""
         self._operations = operations
         self._setup = setup
         self._speeds = speeds
@@ -170,7 +174,7 @@ class _Device:
         return max(issued_s, self._stream_free_s[stream], self._resource_free_s[self._resources[index]], *events_s)
 
     def _execute(self, stream: int, start_s: float) -> None:
-        """Run a stream's next operation from `start_s`, slowed down by exchanges that run at the same time."""
+        """Simulate a GPU stream's next operation from `start_s`, slowed down by communication that overlaps with it."""
         index, _ = self._queues[stream].popleft()
         resource = self._resources[index]
         free_s = self._resource_free_s

@@ -1,6 +1,6 @@
 """Trains contenders for a few steps on the recorded device, and prints how their traces play, as JSON.
 
-python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.native.record`
+python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.native.record_and_play`
 """
 
 import json
@@ -41,6 +41,7 @@ NORM_MAX = 1.0
 
 
 def _model_and_optimizer(setup: Setup) -> tuple[Llama, torch.optim.Optimizer]:
+    """Build the setup's Llama on the meta device, sharded by FSDP2 if the setup says so, and its fused AdamW."""
     model_class = import_module(TRAINERS).LanguageModel if setup.has_trainer else Llama
     layout = Layout.of(setup)
     model = model_class(SHAPES[setup.model], setup.recompute, layout)
@@ -93,10 +94,12 @@ def _batch(setup: Setup) -> torch.Tensor:
 class ModelledDdp:
     """A model of DDP's reduction in the last batch of a step. The real reducer is C++ that can't run without memory.
 
-    Gradients lie in their buckets, as with `gradient_as_bucket_view`. A full bucket is summed behind the backward pass.
+    Gradients lie in their buckets, as with `gradient_as_bucket_view`. A full bucket is all-reduced while backward goes
+    on.
     """
 
     def __init__(self, model: nn.Module, batches: int) -> None:
+        """Register a gradient hook on each parameter, to record DDP's all-reduces in the last of a step's `batches`."""
         self._nccl = recorded_device.Nccl()
         parameters = [*model.parameters()]
         self._before_last_batch = (batches - 1) * len(parameters)  # gradients in a step before DDP reduces
@@ -184,15 +187,15 @@ def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: 
 
 def main() -> None:
     """Record and play each contender of the JSON argument in a fork of its own, and print the figures as JSON."""
-    order = json.loads(sys.argv[1])
-    setup = Setup(**order["setup"] | {"recompute": Recompute(order["setup"]["recompute"])})
-    conditions = {condition: Speeds(**speeds) for condition, speeds in order["conditions"].items()}
+    request = json.loads(sys.argv[1])
+    setup = Setup(**request["setup"] | {"recompute": Recompute(request["setup"]["recompute"])})
+    conditions = {condition: Speeds(**speeds) for condition, speeds in request["conditions"].items()}
     recorded_device.install(setup.per_node)
     for module in ("torch._dynamo", MIRROR, *([TRAINERS] if setup.has_trainer else [])):  # once for all forks
         import_module(module)
-    with multiprocessing.get_context("fork").Pool(order["processes"], maxtasksperchild=1) as pool:
-        played = pool.map(partial(_record_and_play, setup, conditions), order["contenders"], chunksize=1)
-    steps = dict(zip(order["contenders"], played, strict=True))
+    with multiprocessing.get_context("fork").Pool(request["processes"], maxtasksperchild=1) as pool:
+        played = pool.map(partial(_record_and_play, setup, conditions), request["contenders"], chunksize=1)
+    steps = dict(zip(request["contenders"], played, strict=True))
     sys.stdout.write(json.dumps(steps, default=asdict) + "\n")
 
 

@@ -9,10 +9,10 @@ import torch
 
 from elaswave.continual import mnist
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import gem_protocol
-from elaswave.lab.bench.gem_protocol import BENCHMARKS, CLASSP, GEM, ONLINE, TUNED, BatchEwc
-from elaswave.lab.bench.perceptrons import Run, logits, loss_of
-from elaswave.lab.bench.result import Result
+from elaswave.lab.bench.continual_learning import gem_protocol
+from elaswave.lab.bench.continual_learning.gem_protocol import BENCHMARKS, CLASSP, GEM, ONLINE, TUNED, BatchEwc
+from elaswave.lab.bench.continual_learning.perceptrons import Run, logits, loss_of
+from elaswave.lab.bench.harness.result import Result
 
 pytest.importorskip("mlxtend")
 PERMUTED = BENCHMARKS["gem, permuted"]
@@ -34,20 +34,20 @@ def test_ewc_descends_the_loss_with_a_penalty_for_each_task():
     x = torch.rand((3, 4, 1, 10, mnist.PIXELS), generator=generator)  # tasks, steps, lanes, images
     y = torch.randint(10, (3, 4, 1, 10), generator=generator)
     learner = gem_protocol.learner(BatchEwc(lr=0.01, images=10, strength=30.0), 1, 3)
-    weights = gem_protocol.initial(1)
+    weights = gem_protocol.initial_weights(1)
     parameters = list(weights.values())
     optimizer = torch.optim.SGD(parameters, 0.01)
-    springs = []
+    terms = []
     for images, digits in zip(x, y, strict=True):
         for batch in zip(images, digits, strict=True):
             learner.learn(*batch)
-            penalty = sum((importance * (weight - anchor) ** 2).sum() for weight, importance, anchor in springs)
+            penalty = sum((importance * (weight - anchor) ** 2).sum() for weight, importance, anchor in terms)
             optimizer.zero_grad()
             (loss_of(logits(weights, batch[0]), batch[1]) + 30 * penalty).backward()
             optimizer.step()
         learner.end_task(None)
         slopes = torch.autograd.grad(loss_of(logits(weights, images[0]), digits[0]), parameters)
-        springs += [(p, slope**2, p.detach().clone()) for p, slope in zip(parameters, slopes, strict=True)]
+        terms += [(p, slope**2, p.detach().clone()) for p, slope in zip(parameters, slopes, strict=True)]
     torch.testing.assert_close(learner.logits(x[0, 0]), logits(weights, x[0, 0]))
 
 

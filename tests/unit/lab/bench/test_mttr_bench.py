@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.errors import BenchError
-from elaswave.lab.bench.jobs import Processes, RecoveryCost
+from elaswave.lab.bench.harness.jobs import Processes, RecoveryCost
 from elaswave.lab.cli.bench import run
 from elaswave.run.event_files import JsonlSink
 
@@ -21,14 +21,14 @@ FOUND = {
 """By the folder of the raw events: when a fault came, and its MTTR."""
 
 
-def once(job, workers, blow, repetition, raw):
+def measure_recovery(job, workers, fault_kind, repetition, raw):
     if raw.name not in FOUND:
         raise BenchError("recovery: torchrun ended\nmore <than> that")
-    struck_t, mttr_s = FOUND[raw.name]
+    injected_t, mttr_s = FOUND[raw.name]
     return RecoveryCost(
-        struck_t=struck_t,
+        injected_t=injected_t,
         slot=2,
-        recovered_t=struck_t + mttr_s,
+        recovered_t=injected_t + mttr_s,
         mttr_s=mttr_s,
         stall_s=mttr_s - 0.02,
         healthy_step_s=0.02,
@@ -39,14 +39,15 @@ def once(job, workers, blow, repetition, raw):
 
 def test_every_line_of_the_table_can_be_checked(bench, tmp_path):
     words = ["--repetitions", "2", "--contenders", "elaswave", RIVAL, "--folder", str(tmp_path / "mttr")]
-    result = bench("mttr", *words, once=once)
+    result = bench("mttr", *words, measure_recovery=measure_recovery)
     assert result["ratio_spreads"][f"{RIVAL} / elaswave, mttr_s"] == {"median": 100, "min": 100, "max": 100, "n": 1}
     assert {target["name"]: target["met"] for target in result["targets"]}[f"{RIVAL} / elaswave, mttr_s"]
     text, html = ((tmp_path / "mttr" / f"mttr.{kind}").read_text() for kind in ("md", "html"))
     lines = [line.split(" | ") for line in text.splitlines() if "raw/" in line]
     told = [[float(cells[place]) for place in (4, 6, 7)] for cells in lines if cells[4]]
-    assert {struck for struck, _, _ in told} == {1797512216.831894, 200.0, 300.0}, "as events have it"
-    assert all(recovered - struck == pytest.approx(mttr, abs=1e-3) for struck, recovered, mttr in told)
+    assert {injected for injected, _, _ in told} == {1797512216.831894, 200.0, 300.0}, "as events have it"
+    assert all(recovered - injected == pytest.approx(mttr, abs=1e-3) for injected, recovered, mttr in told)
+    assert {"blow", "struck_t"} <= {*re.findall(r"\w+", (tmp_path / "mttr/rows.json").read_text())}, "stored keys"
     assert "did not recover" in text
     assert "recovery: torchrun ended" in text
     assert "| elaswave | 2 of 2 | 0.200 |" in text
@@ -54,10 +55,10 @@ def test_every_line_of_the_table_can_be_checked(bench, tmp_path):
     assert html.count('href="raw/') == 4
 
 
-def test_a_rival_is_set_beside_what_trains_the_same_model(bench, tmp_path):
+def test_a_rival_is_compared_with_what_trains_the_same_model(bench, tmp_path):
     names = ["elaswave", "elaswave sharded", "fsdp restart"]
     words = ["--repetitions", "1", "--contenders", *names, "--folder", str(tmp_path / "mttr")]
-    result = bench("mttr", *words, once=once)
+    result = bench("mttr", *words, measure_recovery=measure_recovery)
     assert result["ratios"]["fsdp restart / elaswave sharded, mttr_s"] == 50
     assert {"name": "elaswave sharded: stall of the survivors, s", "met": True}.items() <= result["targets"][-1].items()
 
@@ -67,9 +68,9 @@ def test_larger_sizes_are_drawn_out_along_a_line_and_never_shrink(bench, tmp_pat
     bench(
         "mttr",
         *(*words, "--folder", str(tmp_path / "mttr")),
-        once=once,
+        measure_recovery=measure_recovery,
         Starter=lambda: SimpleNamespace(close=lambda: None),
-        repair=SimpleNamespace(
+        communicator_rebuild=SimpleNamespace(
             measure=lambda *_: {"edit": {"recovered_ms": [1000.0]}}, EDIT="edit", PARTIAL="edit", FULL="edit"
         ),
         _phases=lambda starter, config, size, folder: {"plan_s": 0.01 * size, "detect_s": 0.1 - 0.001 * size},
@@ -101,7 +102,7 @@ class Played(Processes):
     def watch(self, pid):
         """Nobody is there."""
 
-    def starter_of(self, pid):
+    def parent_name(self, pid):
         return f"torchrun-{pid // 100}"
 
     def end(self, *names):

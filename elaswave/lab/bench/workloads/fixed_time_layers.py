@@ -1,0 +1,205 @@
+"""A model of equal layers, each of which takes a fixed time: workers that outnumber cores compute as if on devices."""
+
+import ctypes
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from elaswave.config import Config, Model
+from elaswave.engines.pipeline.models.transformer import LayerSpec
+
+HEADS = 4
+HALF_SPEED = signal.SIGRTMIN + 1
+
+
+class Device:
+    """The simulated device that a worker's layers wait for. Its slowdowns multiply the layers' time."""
+
+    def __init__(self) -> None:
+        self.clock_slowdown: Callable[[], float] = lambda: 1.0
+        self.straggler_slowdown = 1.0
+
+    def sleep_until_done(self, began_s: float, work_s: float) -> None:
+        """Sleep until work that began at `began_s` (monotonic) has taken `work_s` seconds, times the slowdowns."""
+        left_s = began_s + work_s * self.clock_slowdown() * self.straggler_slowdown - time.monotonic()
+        if left_s > 0:
+            time.sleep(left_s)
+
+
+DEVICE = Device()  # of this process
+
+
+class Blocks:
+    """A model of fixed-time layers with attention and a feed-forward network; each position predicts the next vector.
+
+    A layer has 12 * width^2 parameters, without biases, so that its shards can be equal. Its forward takes `layer_s` at
+    least, and its backward pass twice that.
+    """
+
+    def __init__(self, layers: int, width: int, layer_s: float) -> None:
+        self._layers = layers
+        self._make: Callable[[], nn.Module] = partial(PacedBlock, width, layer_s)
+
+    def layers(self) -> list[LayerSpec]:
+        """Return the model's layers, each of which keeps the shape (batch, sequence, width)."""
+        return [LayerSpec(self._make, name=f"blocks.{number}") for number in range(self._layers)]
+
+    def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return functional.mse_loss(output, targets, reduction="sum")
+
+
+class Vectors:
+    def __init__(self, sequence_length: int, width: int) -> None:
+        self._shape = (sequence_length + 1, width)
+
+    def __len__(self) -> int:
+        return 1 << 16
+
+    def sample(self, index: int) -> torch.Tensor:  # (sequence + 1, width)
+        return torch.randn(self._shape, generator=torch.Generator().manual_seed(index))
+
+    def identity(self) -> str:
+        return f"random vectors {self._shape}"
+
+    def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Split samples into input vectors and their successors as targets, each (batch, sequence, width)."""
+        return rows[:, :-1], rows[:, 1:]
+
+
+class FixedTimeLayer(nn.Module):
+    """A layer whose forward pass takes at least `layer_s` seconds, and its backward pass `backward` times that."""
+
+    def __init__(self, layer_s: float, backward: int) -> None:
+        super().__init__()
+        self._layer_s = layer_s
+        self._backward = backward  # how many times as long as forward the backward pass takes
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
+        """Compute the layer, and sleep so that this pass, and later the backward pass, takes its set time."""
+        timer = _LayerTimer(self._layer_s)
+        # a backward pass doesn't get to an input without a gradient, so the first layer sleeps at its output
+        at_output = timer.begin if x.requires_grad else partial(timer.sleep, self._backward)
+        x = _PassHooks.apply(x, timer.begin, partial(timer.end, self._backward))
+        return _PassHooks.apply(self.compute(x), partial(timer.end, 1), at_output)
+
+    def compute(self, x: torch.Tensor) -> torch.Tensor:
+        raise NotImplementedError
+
+
+class FixedTimeLinear(FixedTimeLayer):
+    def __init__(self, width: int, layer_s: float, backward: int) -> None:
+        super().__init__(layer_s, backward)
+        self.linear = nn.Linear(width, width, bias=False)
+
+    def compute(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.linear(x).tanh()
+
+
+class PacedBlock(FixedTimeLayer):
+    def __init__(self, width: int, layer_s: float) -> None:
+        """Create the linear layers of a transformer block whose forward pass takes at least `layer_s` seconds."""
+        super().__init__(layer_s, backward=2)
+        self.attend = nn.Linear(width, 3 * width, bias=False)
+        self.project = nn.Linear(width, width, bias=False)
+        self.widen = nn.Linear(width, 4 * width, bias=False)
+        self.narrow = nn.Linear(4 * width, width, bias=False)
+
+    def compute(self, x: torch.Tensor) -> torch.Tensor:
+        """Apply a pre-norm transformer block: causal self-attention, and then a feed-forward network."""
+        batch, sequence, width = x.shape
+        query, key, value = (
+            part.view(batch, sequence, HEADS, width // HEADS).transpose(1, 2)
+            for part in self.attend(functional.layer_norm(x, (width,))).split(width, dim=2)
+        )
+        mixed = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x = x + self.project(mixed.transpose(1, 2).reshape(batch, sequence, width))
+        return x + self.narrow(functional.gelu(self.widen(functional.layer_norm(x, (width,)))))
+
+
+class _LayerTimer:
+    def __init__(self, layer_s: float) -> None:
+        self._layer_s = layer_s
+        self._began_s = 0.0
+
+    def begin(self) -> None:
+        self._began_s = time.monotonic()
+
+    def end(self, times: int) -> None:
+        """Sleep until `times` times a forward's duration has passed since `begin`."""
+        DEVICE.sleep_until_done(self._began_s, times * self._layer_s)
+
+    def sleep(self, times: int) -> None:
+        """Sleep for `times` times the duration of the layer's forward pass."""
+        self.begin()
+        self.end(times)
+
+
+class _PassHooks(torch.autograd.Function):
+    """An identity at a layer's input or output that calls one function in forward, and another in backward."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, x: torch.Tensor, in_forward: Callable[[], None], in_backward: Callable[[], None]
+    ) -> torch.Tensor:
+        ctx.in_backward = in_backward
+        in_forward()
+        return x.view_as(x)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Any) -> tuple[torch.Tensor, None, None]:
+        ctx.in_backward()
+        return gradients[0], None, None
+
+
+# What `elaswave bench soak` trains: layers that mostly sleep, so that eight workers share two cores; the same awake.
+
+WIDTH = 64
+SEQUENCE_LENGTH = 8
+LAYER_S = 0.01
+DEVICE_LAYER_S = 0.005
+
+
+class Sleepy(Blocks):
+    def __init__(self, config: Model) -> None:
+        super().__init__(config.layers, WIDTH, LAYER_S)
+
+
+class Awake(Blocks):
+    def __init__(self, config: Model) -> None:
+        super().__init__(config.layers, WIDTH, 0.0)
+
+
+class OnDevice(Blocks):
+    """The model of `elaswave bench throughput`'s jobs. The signal `HALF_SPEED` makes a straggler of its worker.
+
+    A layer is a single matrix, so that fourteen workers don't wait for two cores.
+    """
+
+    def __init__(self, config: Model, *, backward: int = 2) -> None:
+        """Set up fixed-time layers, whose backward pass takes `backward` times a forward, and handle `HALF_SPEED`."""
+        super().__init__(config.layers, WIDTH, DEVICE_LAYER_S)
+        self._make = partial(FixedTimeLinear, WIDTH, DEVICE_LAYER_S, backward)
+        signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))
+
+
+class Numbers(Vectors):
+    def __init__(self, config: Config) -> None:
+        super().__init__(SEQUENCE_LENGTH, WIDTH)
+
+
+class Obedient:
+    """A callback by which workers can be made to hang from outside, and to give back memory that they keep for later.
+
+    On SIGUSR2 the main thread sleeps while heartbeats go on. On SIGRTMIN the allocator returns what is free.
+    """
+
+    def __init__(self) -> None:
+        """Make SIGUSR2 hang this worker's main thread, and SIGRTMIN return its free heap memory to the system."""
+        signal.signal(signal.SIGUSR2, lambda number, frame: time.sleep(86_400))
+        signal.signal(signal.SIGRTMIN, lambda number, frame: ctypes.CDLL(None).malloc_trim(0))
