@@ -104,7 +104,7 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
             message = f"resumed with another setting, results will differ: {text}"
             engine.member.recorder.emit(Error, message=message, is_warning=True)
         if was_miscounted(engine.stage.layers.loss_sum):
-            message = "before 0.4.0, a weighted huber_loss was divided by the sum of its weights; see docs/upgrading.md"
+            message = "before 0.4.0, a weighted huber_loss was divided by the sum of its weights; see CHANGELOG.md"
             engine.member.recorder.emit(Error, message=message, is_warning=True)
     target = shards.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()

@@ -87,4 +87,7 @@ def notice_for(revision: int, traits: Collection[Trait]) -> str:
     subjects = [fault.subject for fault in FAULTS if revision < fault.gone_in and fault.trait in (None, *traits)]
     if not subjects:
         return ""
-    return f"the build that wrote the checkpoint may have got these wrong: {'; '.join(subjects)}. See docs/upgrading.md"
+    return (
+        f"the build that wrote the checkpoint may have got these wrong: {'; '.join(subjects)}. "
+        "See docs/upgrading.md and CHANGELOG.md"
+    )

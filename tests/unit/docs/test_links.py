@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-PAGES = sorted({ROOT / "README.md", *(path for name in ("docs", "examples") for path in (ROOT / name).rglob("*.md"))})
+PAGES = sorted({*ROOT.glob("*.md"), *(path for name in ("docs", "examples") for path in (ROOT / name).rglob("*.md"))})
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 NAMED_PAGE = re.compile(r"\bdocs/\w+\.md(?:#[\w-]+)?")

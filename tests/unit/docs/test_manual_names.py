@@ -8,7 +8,7 @@ from pathlib import Path
 from elaswave.config import Config
 
 ROOT = Path(__file__).parents[3]
-MANUAL = "\n".join(page.read_text() for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+MANUAL = "\n".join(page.read_text() for page in (ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/*.md")))
 WITHOUT_EFFECT = "ELASWAVE_UNDERSTUDY_ON_HOST"
 OF_TORCHTITAN = {"training.global_batch_size", "checkpoint.enable", "checkpoint.async_mode", "parallelism.spmd_backend"}
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from elaswave.script.legacy import corrections
 from elaswave.script.legacy.past_faults import Trait, notice_for
 
-UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
+MANUAL = "".join((Path(__file__).parents[3] / page).read_text() for page in ("docs/upgrading.md", "CHANGELOG.md"))
 TOLD_AS_FAULT = {
     "has BatchNorm": "running statistics",
     "sanity check": "sanity check",
@@ -66,7 +66,7 @@ TOLD_ELSEWHERE = (
 
 
 def test_every_corrected_result_of_the_manual_is_told():
-    tables = re.findall(r"\| your script \| what .*\n.*\n((?:\|.*\n)+)", UPGRADING.read_text())
+    tables = re.findall(r"\| your script \| what .*\n.*\n((?:\|.*\n)+)", MANUAL)
     rows = [row.split("|")[1] for table in tables for row in table.splitlines()]
     known = [*TOLD_AS_FAULT, *TOLD_ELSEWHERE]
     assert len(rows) == len(known)
