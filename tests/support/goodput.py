@@ -2,6 +2,8 @@
 
 Failures are a Poisson process (Daly, https://doi.org/10.1016/j.future.2004.11.016), and both launchers have a spare
 machine at hand. The price of a healthy step is read from the played-back figures in docs/benchmarks.md.
+
+Reserved machines fail as in Llama 3's training. Jobs beyond 64 GPUs may have more overhead than assumed.
 """
 
 import math

@@ -6,6 +6,9 @@ forgotten is compared at equal accuracy. Settings are chosen on other seeds, oth
 Each step has all facts, and no dropout. The importances, and CLASSP's first sums, come from the same texts, which the
 model has written. A seed draws the facts and the adapters' first values. The held-out text comes with Python, so
 other releases of Python give other figures.
+
+A fact counts as known when the model completes its prompt, in the taught wording. The strengths from the paper on EWC
+with LoRA, 0.5 and 2, don't carry over to this task.
 """
 
 import copy

@@ -3,6 +3,9 @@
 Time is that of processors; what is there at any size, such as imports, is taken off both sides. And a resume or
 a replacement should take as long late in a run as early: see `long_runs`. For growth by ranks, see `control_costs`
 and `worker_costs`.
+
+Ten times the parameters, micro-batches or data take at most 7.4 times the processor time, and twice the memory. With
+ten times the steps and failures, a run takes 10 times the processor time, and `top` 12 times (`--parts size`).
 """
 
 import argparse

@@ -2,6 +2,8 @@
 
 Each is timed from the command, or from the SIGKILL, to the end of the first new step, beside the library's own resume
 under torchrun.
+
+Single runs vary much: in the manual's runs, Lightning's own resume took 13 s at step 100, and less at step 10,000.
 """
 
 import math

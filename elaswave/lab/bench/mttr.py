@@ -8,8 +8,9 @@ All train the same and meet the same fault in the middle of a step, in turns. Th
 - torchrun looks at its workers twice as often as its default.
 
 With `--sizes`, the time lost is the delay until the replacement has completed its first step, against healthy steps
-without extra checks. A size of 400 needs over 40 GB of memory. The seed puts three kills at 38, 95 and 93 % of a step,
-so their median is near the worst case for an engine that repeats the step. The time goes into the following:
+without extra checks. Batches that torchft drops count as time. By default, each worker has 16 tokens in a step. A size
+of 400 needs over 40 GB of memory. The seed puts three kills at 38, 95 and 93 % of a step, so their median is near the
+worst case for an engine that repeats the step. The time goes into the following:
 
 - Every replacement touches its memory for the first time: mostly 1.0 to 1.5 s per GB on a virtual Xeon.
 - A pipeline repeats the failed worker's batches, the reduction and the update, unless that worker had sent its
@@ -19,6 +20,10 @@ so their median is near the worst case for an engine that repeats the step. The 
 
 In the manual's runs with and without the shortcuts of CPUs, every check took a batch, and replays made all of FSDP2's
 copies. So the command may give somewhat less.
+
+With the default model, a SIGKILL delays a pipeline by 0.09 s compared with healthy steps, a script's own loop by
+0.12 s, a sharded job by 0.45 s, and tuned torchft by 0.47 s. Their replacements complete a step after 0.16, 0.62, 1.1
+and 7.9 s. These are medians of three runs on two cores of an AMD EPYC.
 """
 
 import argparse

@@ -30,6 +30,11 @@ Besides deterministic attention, these cause most of the overhead:
   sequence for eight GPUs, both sides wait for the host: use larger batches, or a lower degree.
 - With experts, the host confirms each exchange of token counts, so it waits for the device twice as often. With PCIe 4,
   the step also waits for the snapshots, which otherwise travel during the next step's batches.
+
+In the manual's table, PCIe 4 matters only for the Qwen3, whose step then takes 1.180 times the plain one at equal
+attention. The last row is that of `--model 8B --workers 64 --tp 8 --batch-size 1`. Figures with a mask are rougher than
+the others. Played back, plain FSDP2 is 7 to 10 % faster than https://github.com/pytorch/torchtitan has measured for
+Llama 3 8B; `--published` shows that.
 """
 
 import argparse

@@ -1,4 +1,37 @@
-"""Figures that others have published beside what the simulator says of the same set-up, and why they differ."""
+"""Figures that others have published beside what the simulator says of the same set-up, and why they differ.
+
+Beside those figures, this is what the makers of other systems claim, from GPU clusters. ElasWave restarts the failed
+process, and repeats at most one step.
+
+- torchft [1] restarts the failed replica group, and loses that group's samples. It offers LocalSGD and DiLoCo.
+- NVIDIA's Resiliency Extension [2] restarts all ranks, and loses the work since the checkpoint. It checks the
+  hardware's health, and claims under 1 % overhead for straggler detection.
+- HyperPod's checkpointless training [3] restarts the failed processes, loses no work, and recovers in minutes.
+- TorchPass [4] restarts the failed rank on a spare GPU, and loses no work, which it guarantees for 90 % of failures.
+  It recovers in seconds with a few edits, and has a mode without code changes [5]. A run on 64 H200 took 405 min, with
+  restarts 818, and with torchft 930, though torchft lost almost no time to failures.
+- lm-resiliency [6] restarts all processes, and loses the work since the last copy in memory. It claims under 1 %
+  overhead on 8 A100, and located 344 of 344 injected corruptions.
+- Meta's FT-HSDP [7] restarts the failed replica while the others continue, in 3 min on about 100,000 GPUs.
+- ReCoVer [8] restarts nothing and loses no work; its gradients are statistically equivalent. It recovers within the
+  step, on up to 512 GPUs.
+- DLRover [9] restarts the training processes and faulty nodes, and loses the work since the checkpoint.
+- ML Flashpoint [10] leaves restarts to the launcher, and loses the work since the checkpoint in memory.
+
+The sources are:
+
+1. github.com/meta-pytorch/torchft, README (2026-04-03).
+2. github.com/NVIDIA/nvidia-resiliency-ext, README and usage guides (2026-08-07).
+3. github.com/aws/sagemaker-hyperpod-checkpointless-training, README (2026-04-07).
+4. Clockwork's announcement on Hacker News, item 47338038, opening paragraphs: Llama 4 Scout (109B), 3,000 steps.
+5. signaldesk.news/you-only-compute-once-how-clockwork-wants-to-put-an-end-to-ai-training-r, summary and first section.
+6. github.com/LMResiliency/lm-resiliency, README and docs (2026-08-19).
+7. Salpekar et al., "Training LLMs with Fault Tolerant HSDP on 100,000 GPUs", arXiv 2602.00277, abstract.
+8. "ReCoVer: Resilient LLM Pre-Training System via Fault-Tolerant Collective and Versatile Workload", arXiv 2605.11215,
+   abstract.
+9. github.com/intelligent-machine-learning/dlrover, README.
+10. github.com/google/ml-flashpoint, README.
+"""
 
 import argparse
 from collections.abc import Callable

@@ -1,4 +1,7 @@
-"""What it costs per step to keep snapshots of the optimizer state on neighbours: both modes, one and two."""
+"""What it costs per step to keep snapshots of the optimizer state on neighbours: both modes, one and two.
+
+With `--sizes`, each worker has 16 tokens in a step.
+"""
 
 import argparse
 import operator

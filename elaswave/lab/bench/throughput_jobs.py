@@ -4,6 +4,9 @@ Two cores can't run twelve workers at full speed, so each layer sleeps for the t
 All else is real: detection, planning, migration, messages, snapshots and the commit of each step.
 
 As a program, this is a worker of ElasWave's jobs.
+
+The manual's three pairs of jobs with and without DVFS ran on a busy machine. No clock changes in a healthy job.
+Sharing the cores favours fewer workers by a few percent.
 """
 
 import signal

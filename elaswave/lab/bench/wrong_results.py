@@ -1,6 +1,10 @@
 """The part of `consistency` about faulty processors: how many are found and how soon, false alarms, and the cost.
 
 The cost is the extra time of the checked steps in one run, times their default share.
+
+The manual's runs had three workers, twelve batches a step, and the default `elasticity.recheck`. Wrong matrix products
+were found after 1 to 49 steps (1 value in 100), 56 to 114 (1 in 10,000), and 35 to 99 (1 operation in 10). The wrong
+optimizer changed 1 value in 1,000.
 """
 
 from collections.abc import Mapping, Sequence
