@@ -1,4 +1,10 @@
-"""The releases of Python and torch that work: `pyproject.toml` accepts the same, and `make matrix` tests them."""
+"""The releases of Python and torch that work: `pyproject.toml` accepts the same, and `make matrix` tests them.
+
+Before the first step, the private names and the sources of methods that a script relies on are checked. A method's
+comments, annotations and formatting don't count. A later bug-fix release within a tested range can fail that check, and
+so can a framework whose files the user has edited. If torchrun lacks an internal that the launcher uses, each worker
+gets a supervisor process instead.
+"""
 
 import platform
 import re

@@ -2,6 +2,10 @@
 
 Each is an empty file, whose name has the method and the digest of its source. So nothing can be damaged or half
 written, and doctors that run at once don't disturb each other. Each release of ElasWave has a folder of its own.
+
+A job that relies on such a method logs one line that the release has passed `doctor`. If the folder can't be written,
+`doctor` says so, and jobs go on falling back. Each host reads its own folder. If a job starts on a host that lacks the
+files, all its hosts fall back, and each says so.
 """
 
 import os

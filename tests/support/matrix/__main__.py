@@ -1,4 +1,13 @@
-"""`make matrix`: installs the wheel on old and new releases, runs a job with a kill for each engine and framework."""
+"""`make matrix`: installs the wheel on old and new releases, runs a job with a kill for each engine and framework.
+
+It needs micromamba, mamba or conda, 20 GB, and half an hour on two cores. `ONLY="newest sharded"` selects environments
+and jobs, and `MATRIX=` replaces the folder `build/matrix`. Delete an environment to get newer releases. Python is
+conda-forge's except in `oldest`, and so is torch in `py312` and `py313`.
+
+A job has passed if every step has the digest of an undisturbed run, and `elaswave check` holds. In `loop`, `sharded`,
+`transformers`, `accelerate` and `lightning`, a replacement must have trained, too. A job is refused if it ends at its
+start, with an error that names the torch to install.
+"""
 
 # ruff: noqa: T201
 
