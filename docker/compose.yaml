@@ -9,6 +9,7 @@
 #   SCRIPTS=$PWD TRAIN="/scripts/train.py --epochs 3" docker compose -f docker/compose.yaml up
 #
 # NODES=2:64 lets an unedited script with DDP or FSDP continue with two hosts. The live page is at http://localhost:9400.
+# To add a host, add a service. After the machine restarts, the job stays down until you run `docker compose up`.
 #
 # It trains on CPUs. With eight GPUs and NVIDIA's container toolkit, give each host two of its own:
 #

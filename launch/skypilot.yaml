@@ -8,6 +8,7 @@
 # That folder needs a copy of ElasWave's source in elaswave-source/, and a requirements.txt with the line
 # ./elaswave-source[remote], the package for the store, such as s3fs, and what the script imports.
 # A script that saves snapshots of its own must put them into a bucket, too: add it under file_mounts.
+# Each machine has its own run folder.
 name: elaswave
 
 num_nodes: 2

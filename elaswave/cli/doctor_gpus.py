@@ -4,6 +4,8 @@ That job uses all GPUs, or `--workers`. For the row `NCCL job`, NCCL must form a
 a worker is killed while the others wait in a reduction; these must keep their processes, and NCCL must pass again with
 the replacement. `report.json` is written also without a script. It adds the GPUs' models, their topology from
 `nvidia-smi topo -m`, the releases of the driver, CUDA and NCCL, and NCCL's variables.
+
+The job needs two or more GPUs, and takes at most five minutes. If it fails, `doctor` ends with status 1.
 """
 
 import contextlib

@@ -19,6 +19,17 @@ its end, and an error there is a problem.
 
 The table's steps are calls of a `torch.optim.Optimizer` outside of `torch.compile`. Only the rows about kills and the
 end count the job's steps, which are more if the script itself steps its optimizer every n batches.
+
+The five runs are these; a script that isn't elastic has only the first two:
+
+- under stock torchrun, unless the script imports `elaswave`;
+- under ElasWave, and on until the script has written a checkpoint;
+- with `--training.numerics=fast`, which shows what bitwise identical results cost;
+- with the last worker killed;
+- with the main worker killed after a checkpoint.
+
+A longer script is stopped before its end, where it may publish its model. A row that could not be compared says why,
+and doesn't change the exit status.
 """
 
 import json

@@ -1,4 +1,9 @@
-"""The runs of `elaswave doctor SCRIPT`: each has the script's first steps, in a write sandbox."""
+"""The runs of `elaswave doctor SCRIPT`: each has the script's first steps, in a write sandbox.
+
+The caches of compilers, of the Hub and of `datasets` are filled for real. W&B, MLflow, Comet, Neptune, ClearML and
+SwanLab are taken offline by their environment variables. The sandbox creates no links, and the listing of an existing
+folder lacks the new files.
+"""
 
 import contextlib
 import json

@@ -6,6 +6,16 @@ number of workers that the job had.
 Crashes on several nodes add up only if these share the run folder. A fatal signal prints the Python stacks of all
 threads to the worker's log, and once NCCL has begun to form, also the native stack. A crash is NCCL's if that stack
 passes through NCCL, or through torch's process group for it.
+
+Each time NCCL has formed, its first two steps are checked before an update counts. Later steps pay nothing.
+
+- If NCCL gives wrong results in these steps, the job repeats the work on the built-in transport, and keeps that
+  transport for the rest of the run.
+- If NCCL hangs in these steps, the job counts an error after a quarter of `elasticity.collective_timeout_s`.
+- If NCCL crashes at any time, and the state is lost, the job restarts from its newest checkpoint, or else from its
+  beginning. Under torchrun, that needs `--max-restarts`.
+- If NCCL has crashed more than half of the workers since it last passed the check, the job keeps the built-in transport
+  for the rest of the run.
 """
 
 import os

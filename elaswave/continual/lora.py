@@ -6,6 +6,8 @@ of the merged weights, so importances belong to the frozen matrices. Holding A a
 The method takes a float32 number for each adapted weight. If the model is sharded, so are these, and each step gathers
 them. Each `measure` anchors the product where it is, so further tasks, trained adapters and PiSSA work, too. The
 adapters of configs are in `engines/pipeline/models/build.py`.
+
+The right strength depends on the model and on the length of the samples.
 """
 
 from collections.abc import Mapping

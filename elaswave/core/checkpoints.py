@@ -1,6 +1,15 @@
 """Checkpointing for every engine: when and where to write, and what to tell the user.
 
 An engine supplies only the `Content`. Naming and retention are handled here.
+
+Checkpoints are written in the background, except for an unsharded loop on CPUs and for DeepSpeed's engine.
+
+Further trainings of one script use the subfolders `training-2/`, `training-3/` and so on. A checkpoint that
+`checkpoint.resume` names applies to the first training. `auto` takes a finished training of a script's own loop only if
+`torch.manual_seed` is the same.
+
+Without `checkpoint.every_steps`, a config's run only warns if its last step can't be saved. With that setting, a job
+that can't write its checkpoints is refused at its start.
 """
 
 import contextlib

@@ -1,6 +1,8 @@
 """Decides once whether a run flushes denormals to zero, so that it is the same on all members and after a resume.
 
 The job's checkpoints record that setting.
+
+A worker whose CPU can't flush denormals exits with an error, unless the run keeps them.
 """
 
 from collections.abc import Iterable

@@ -6,6 +6,8 @@ A node writes, renames, links, overwrites and deletes a small file. The job is a
 parts can rename folders, while another can't. A node that can't delete files, or that writes no part, only gets a
 warning. Storage that doesn't answer within 20 s isn't judged. `elaswave doctor` tries the parent of the run folders on
 one machine, and `checkpoint.folder` if `ELASWAVE_CHECKPOINT_FOLDER` or `ELASWAVE_SETTINGS` names it.
+
+Nodes that join later are not tried, so their problems show at the next checkpoint.
 """
 
 import os

@@ -7,6 +7,8 @@ every tensor. Each shard is then read by one worker. The unsharded state, the li
 have in common are read once, and passed on. So all workers together read a checkpoint about twice, whatever their
 number. Only the small `elaswave.json` is read by each, and up to 64 kB beyond each end of its part of a tensor. A
 framework's own checkpoint is loaded by each worker for itself, as under torchrun, so each replica reads it once.
+
+A checkpoint that the user names by its own path is not verified first.
 """
 
 from collections.abc import Callable, Sequence

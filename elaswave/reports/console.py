@@ -3,6 +3,11 @@
 From a script's second loop on, and in every loop over a loader of Accelerate or Fabric, a progress line says
 `step 37 (loop 3 ends at 45)`, and the time left is that of the loop. If the script has loaded a framework's own
 checkpoint, as with Accelerate's `load_state()`, the lines count the steps of this run.
+
+A healthy `elaswave run` prints progress and checkpoints, names its run folder, and says what a failure will do to an
+unedited script. Any further line names something in the script that needs attention. A failure adds two lines. A join,
+a straggler, a new plan and a held-out result add one line each. `elaswave launch` runs no script, so it shows its
+progress on stdout.
 """
 
 import shutil

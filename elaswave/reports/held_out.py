@@ -1,4 +1,7 @@
-"""Formats the results on held-out data."""
+"""Formats the results on held-out data.
+
+The last result stands beside the best one. If the last result is the best, it stands beside the first.
+"""
 
 from collections.abc import Sequence
 

@@ -10,6 +10,9 @@
 #
 # More workers while it runs: apply a second JobSet with the same seeds and --rdzv-id, or, with JobSet's feature gate
 # ElasticJobSet, raise `parallelism` and `completions` together.
+#
+# Pods may change their addresses, as nodes look up names at each connection. Snapshots are kept on other machines,
+# however many pods a machine has.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

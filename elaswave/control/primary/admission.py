@@ -8,6 +8,9 @@ gone.
 A new node's workers join together, so the work is shared out only once. The first that is ready waits up to 30 s for
 those that are still starting. A replacement on a node of the job never waits for others, nor does any worker while the
 job has too few. `ranks 2-3 joined` is printed once these workers have the state and train.
+
+The upper limits of `--nnodes` of the job's first node and of the new node both apply. A node that was cut off rejoins
+by itself within `elasticity.rejoin_timeout_s`, unless it was replaced.
 """
 
 from collections.abc import Collection

@@ -2,6 +2,8 @@
 
 Both send a nonce, then both send HMAC-SHA256(secret, direction, context, both nonces). A tag can't be replayed (fresh
 nonces) or reflected to its sender (direction). The keys for the messages that follow are derived from the same nonces.
+
+There is no fallback to an older protocol.
 """
 
 import hashlib

@@ -1,4 +1,9 @@
-"""The secret by which the processes of one job authenticate each other; never in arguments, logs or run folders."""
+"""The secret by which the processes of one job authenticate each other; never in arguments, logs or run folders.
+
+The secret has at least 16 bytes. It comes from `ELASWAVE_SECRET`, the file `ELASWAVE_SECRET_FILE`, or
+`~/.config/elaswave/secret`, which is created on first use. Without a usable `HOME`, a job on one machine generates a
+secret, and passes it in its environment.
+"""
 
 import hashlib
 import hmac

@@ -1,4 +1,8 @@
-"""TLS between nodes, without sockets: certificates from the settings, and one tunnel per connection."""
+"""TLS between nodes, without sockets: certificates from the settings, and one tunnel per connection.
+
+Self-signed certificates work, because the proofs of the job's secret cover them. `elasticity.tls_authority` also checks
+the signer.
+"""
 
 import hashlib
 import ssl

@@ -16,6 +16,9 @@ What is compared, and when:
 - Those of a pipeline: every `snapshot.scrub_steps`, with `snapshot.mode = "gradient"`.
 
 DeepSpeed's engine has no check.
+
+The job records the events `wrong`, `went_back` and `reviewed`, and the metrics `elaswave_rechecked_batches_total` and
+`elaswave_wrong_results_total`.
 """
 
 import socket

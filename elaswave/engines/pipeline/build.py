@@ -13,6 +13,8 @@ to a shorter run or a lower `lr`; an explicit warm-up may outlast the run.
 
 An optimizer may have `measures`, a function of the step's number. Where that returns true, the optimizer gets the mean
 of the squared gradients per sample, as `ewc` does at the end of each task. This needs `training.micro_batch_size = 1`.
+
+A parameter in no group is not trained, but counts for `training.clip_norm`.
 """
 
 import contextlib

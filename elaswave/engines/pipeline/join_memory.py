@@ -14,6 +14,8 @@ s, and are not restarted once they have given up. For activations, a new worker 
 its container take beyond the estimate; without such members, activations aren't counted. Nor is device memory. A
 standby isn't checked again, and a job that is paused for lack of workers takes every one. Only pipelines have this
 check.
+
+New workers that don't fit give up after `elasticity.wait_for_workers_s`.
 """
 
 import os

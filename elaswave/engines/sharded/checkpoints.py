@@ -1,4 +1,8 @@
-"""Checkpoints of a sharded state: every worker writes its shard, from memory that later steps don't change."""
+"""Checkpoints of a sharded state: every worker writes its shard, from memory that later steps don't change.
+
+A checkpoint with expert parallelism resumes without it, and the other way round, unless tensor parallelism is used. The
+last digits then differ.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

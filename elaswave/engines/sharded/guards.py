@@ -1,4 +1,7 @@
-"""Raises errors where a script would use an invalid sharded tensor, or mix the shards of different blocks."""
+"""Raises errors where a script would use an invalid sharded tensor, or mix the shards of different blocks.
+
+A sharded tensor that outlives a step must be given to `job.keep`. A `state_dict()` stays valid without that.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -2,6 +2,14 @@
 
 Within a step, a failure makes the result invalid, and the step is offered again. Outside of steps nothing is offered
 again, so the survivors reshard the state, and repeat the call.
+
+With exact or compact numerics, an unsharded model has the same bits as a sharded one, because gradients are reduced
+exactly, and `nn.init` draws as for full parameters. For results that a script computes from a sharded tensor:
+
+- Anything computed from `full_tensor()` is identical on any number of workers, and to the unsharded model's result.
+- `clip_grad_norm_`, `get_total_norm`, and `norm()`, `sum()` and `mean()` of all elements are identical on any number of
+  workers. Their last bits differ from the unsharded model's.
+- `sum(dim=0)`, `dot` and the script's own `all_reduce` depend on the number of workers.
 """
 
 import math

@@ -1,4 +1,9 @@
-"""Reads what torch pickles between the workers of a sharded model, without calling what the sender has chosen."""
+"""Reads what torch pickles between the workers of a sharded model, without calling what the sender has chosen.
+
+Under the Trainer, Accelerate, Lightning and Fabric, collectives pickle nothing. There, `dcp` and `recv_object_list`
+unpickle only plain values, errors, torch's plans, and classes given to `torch.serialization.add_safe_globals`. The
+Trainer's sharded checkpoints use none of these calls.
+"""
 
 import dataclasses
 import io

@@ -11,6 +11,14 @@ leads to the endpoint, or else the first. If it has to choose among several with
 A variable that names no usable interface gets a warning. The variables, `--local-addr` and the routes pass over
 loopback, and a job refuses a worker that would announce loopback to another host. A job of one node, or with a loopback
 endpoint, ignores both variables.
+
+The workers use the first of these addresses that their host has:
+
+- `elasticity.bind`.
+- The address of the interface that `NCCL_SOCKET_IFNAME` names, or else `GLOO_SOCKET_IFNAME`.
+- torchrun's `--local-addr`.
+- The address towards the endpoint, or else that of the default route.
+- The address of an interface, as NCCL chooses it: `ib*` first, `docker*` last.
 """
 
 import ipaddress

@@ -6,6 +6,8 @@ control group. Before the workers have trained, nobody knows their size: so long
 Before the workers' second step, the reserve is a quarter of each limit, at least 2 GiB, and a standby without room
 waits until that step. Later the reserve is 5 % of each limit, at least 192 MiB, and the agent logs that no standby
 fits. Cached files count as free, and swap doesn't.
+
+If the reserve runs out later, the agent ends the standby, and that node starts no other.
 """
 
 from collections.abc import Sequence

@@ -7,6 +7,8 @@ state back: what the script draws between the steps doesn't depend on the batche
 Generators are found in a transform, a sampler, a closure or a variable. Two generators with the same state draw the
 same numbers, as for an image and its mask. Attributes of a module or of the loader's dataset are seeded between steps,
 too.
+
+A resumed run keeps the seed with which it began.
 """
 
 import gc

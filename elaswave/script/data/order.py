@@ -9,6 +9,9 @@ many as its dataset. Without a length, half a million are enough.
 
 The sampler of a loader that a framework divides finds no process group, so that it can't divide the data a second time.
 One that asks `dist.is_initialized()` gets a warning.
+
+Changes to the dataset also apply from the next epoch, even with `persistent_workers`. An endless sampler must not
+change within its epoch. Epochs may differ in length, and a run may resume with another `batches_per_step`.
 """
 
 import itertools

@@ -8,6 +8,15 @@ reads it from the start.
 
 Each lane restarts by itself. The job warns of that once: after its first step if the shards don't divide evenly among
 the lanes, and otherwise when one lane has restarted and another is more than a batch from its end.
+
+Lanes with equally many samples restart together. What a worker reads depends on the data:
+
+- Of a sharded stream of `datasets`, with `map`, `filter` and column operations, a worker reads only the shards of its
+  batches. A new worker or a resumed run starts about 8 steps back.
+- Of data with `state_dict()` in a `StatefulDataLoader`, a worker reads everything. A new worker or a resumed run starts
+  about 8 steps back.
+- Of other iterable data, a worker reads everything, and a new worker or a resumed run reads from the start. That
+  includes a stream of `datasets` with `shuffle`, `skip`, `take` or several sources.
 """
 
 import copy

@@ -1,4 +1,7 @@
-"""Export a checkpoint for other programs: parameters as one safetensors file, or everything in DeepSpeed's format."""
+"""Export a checkpoint for other programs: parameters as one safetensors file, or everything in DeepSpeed's format.
+
+With several models, the name of each tensor begins with its model's number, as in `0.weight`.
+"""
 
 import math
 import os

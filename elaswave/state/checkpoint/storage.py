@@ -6,6 +6,9 @@
 - rclone with a cache shows other nodes' files late. A checkpoint is complete when its parts have reached the worker
   that publishes it. That worker waits up to 240 s, beside the training.
 - On another volume than the run folder, `accelerator.save_state` writes to a hidden folder beside its target.
+
+Mountpoint for S3 needs `--allow-overwrite` and `--allow-delete`. Otherwise old checkpoints stay, none can be replaced,
+and the folder's lease can't be renewed. DeepSpeed's own engine can then save only once.
 """
 
 import errno

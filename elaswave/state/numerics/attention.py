@@ -8,6 +8,8 @@ size, grouping and causality. The kernel must agree with torch's, and give the s
 calls with dropout or a mask, torch's own kernel computes. A resumed run keeps the kernel with which it began; if that
 is gone, the job logs that the last digits will differ. An implementation that the script activates itself stays, and a
 pipeline keeps torch's kernel.
+
+If determinism costs 2 % of a step or more, the job and `elaswave doctor` log that share.
 """
 
 import math

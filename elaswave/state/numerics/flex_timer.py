@@ -1,6 +1,9 @@
 """Times the kernels of flex attention that the script wants autotuned, which the deterministic mode forbids.
 
 They repeat their bits with any tiles. To time tuned ones would take minutes of compilation, so their time is told.
+
+With `max_autotune`, the compiler takes its first candidate, whose backward pass has the smallest tiles. For torchtitan,
+ElasWave turns that option off.
 """
 
 import sys

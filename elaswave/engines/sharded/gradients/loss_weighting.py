@@ -11,6 +11,8 @@ An adapter that knows such a function passes the factor on to it.
 Any other function that injects a gradient is refused in step 1, by the batch that is computed twice there. With `fast`
 numerics on GPUs, or with kernels that don't repeat their bits, that check is impossible. The job warns of that once the
 batches of the main worker's group have different weights. Automodel's auxiliary loss gets its weight in any case.
+
+With unequal weights, `backward(gradient)` raises an error, so the script must call `loss.backward()`.
 """
 
 import statistics

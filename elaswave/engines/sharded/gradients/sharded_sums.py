@@ -9,6 +9,8 @@ rounds and adds them. Otherwise the sender rounds, and a reduce-scatter adds 8 b
 at once, which sends between pairs of workers may not. Where model parallelism leaves a node only one shard of a tensor,
 a ring has no more cards than a send, so the receiver rounds again. Both ways add the same integers, so they give the
 same bits.
+
+On GPUs, NCCL gathers and reduces in FSDP2's streams, as often as without ElasWave.
 """
 
 import math

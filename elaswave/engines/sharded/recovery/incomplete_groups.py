@@ -11,6 +11,8 @@ groups; if there are too few of those, the group's own workers hold the rest.
 No replacement can join if the worker fails outside of a loop's steps, or in the last step of data that end the loop.
 The rest of that group then restarts, and the complete groups go on. Without any, the job saves, and all workers restart
 from there.
+
+A job that ends for lack of a shard writes its checkpoint even if checkpoints are off.
 """
 
 import sys

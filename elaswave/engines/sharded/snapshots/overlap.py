@@ -25,6 +25,8 @@ step. A clock shows another time; if that changes the weights, the job warns.
 A `break` at the top of a step waits for the snapshot before the code after the loop runs. If a worker fails just then,
 the others save the step before, and the job restarts from it. If a step changes weights and then breaks before its
 batches, the last checkpoint has that change. An error that ends the job during the batches of step 8 saves step 6.
+
+A pending step's progress line appears when the next step's batches end. The report shows how long steps have waited.
 """
 
 import math

@@ -8,6 +8,8 @@ guessed.
 Under a framework, batch norms keep the statistics of rank 0 instead, as with DDP; see `StatisticsOfFirstRank`.
 
 `F.batch_norm` changes its statistics without raising their `_version`, so values are compared.
+
+Of tensor-parallel workers, only the first one's counts enter a buffer with the rule "sum".
 """
 
 from collections import defaultdict

@@ -1,4 +1,8 @@
-"""Parameters that forward() changes, as it does buffers: renormalised embeddings, and teachers."""
+"""Parameters that forward() changes, as it does buffers: renormalised embeddings, and teachers.
+
+Such a parameter takes its value from the step's first batch, like a buffer with the rule "first". It is cheaper for a
+script to update the parameter after the loop over batches.
+"""
 
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto

@@ -1,4 +1,8 @@
-"""The state of a loop as one value: what new workers receive, checkpoints contain, and a job continues from."""
+"""The state of a loop as one value: what new workers receive, checkpoints contain, and a job continues from.
+
+A kept dict may contain numbers, strings, tensors, arrays, lists and dicts. An object in it that can't be stored raises
+an error.
+"""
 
 from collections import Counter
 from collections.abc import Mapping

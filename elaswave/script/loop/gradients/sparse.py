@@ -1,6 +1,8 @@
 """Sparse gradients, as of `nn.Embedding(sparse=True)`: summed as dense ones, and sparse again behind the sum.
 
 The result has the rows that any batch had, also those that are zero: `SparseAdam` moves exactly these.
+
+So sparse gradients take the memory and the traffic of dense ones.
 """
 
 from collections.abc import Collection, Mapping, Sequence

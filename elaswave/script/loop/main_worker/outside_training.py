@@ -14,6 +14,8 @@ these places:
     steps                                  yes                         yes           an error
     mesh                                   before `keep`               if sharded    an error
     rank, size                             -1 and 0 under a launcher   yes           as at the end
+
+A script may call `elaswave.join` several times. The second job's run folder is `RUN-training-2`.
 """
 
 import json

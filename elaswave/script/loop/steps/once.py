@@ -12,6 +12,9 @@ To generate beside the training, a script lets its loader ask K batches ahead:
 `DataLoader(prompts, collate_fn=ask, num_workers=1, prefetch_factor=K)`, with `step.once(lambda: batch)`. A replay then
 loads none. `ask` must find a working server. `examples/rollouts.py` logs the age of the answering weights with
 `step.log`, and drops old answers with `step.weigh(0)`.
+
+If the run folder is full or not shared, a worker that computes the batch again gets a new result. `work` may take three
+quarters of `elasticity.collective_timeout_s`.
 """
 
 import linecache
