@@ -11,6 +11,15 @@ the lanes, and otherwise when one lane has restarted and another is more than a 
 
 If Accelerate or the Trainer divides a stream by its shards, all ranks share the remaining batches once one rank's
 shards have ended.
+
+Lanes with equally many samples restart together. What a worker reads depends on the data:
+
+- Of a sharded stream of `datasets`, with `map`, `filter` and column operations, a worker reads only the shards of its
+  batches. A new worker or a resumed run starts about 8 steps back.
+- Of data with `state_dict()` in a `StatefulDataLoader`, a worker reads everything. A new worker or a resumed run starts
+  about 8 steps back.
+- Of other iterable data, a worker reads everything, and a new worker or a resumed run reads from the start. That
+  includes a stream of `datasets` with `shuffle`, `skip`, `take` or several sources.
 """
 
 import copy
