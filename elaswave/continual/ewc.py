@@ -152,13 +152,13 @@ class EWC:
         """
         self.strength = strength
         self._online = online
-        self.terms: dict[str, PenaltyTerm] = {}
+        self.springs: dict[str, PenaltyTerm] = {}
 
     @torch.no_grad()
     def consolidate(self, fisher: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
         """End a task: add its importances `fisher` to the penalty, anchored at the `weights` that the task leaves."""
         for name, added in fisher.items():
-            self.terms[name] = merge_terms(self.terms.get(name), added, weights[name].detach(), online=self._online)
+            self.springs[name] = merge_terms(self.springs.get(name), added, weights[name].detach(), online=self._online)
 
     def penalty(self, weights: Mapping[str, Tensor]) -> Tensor:
         """Return the penalty strength / 2 * sum of importance * (w - anchor)^2, as a scalar.
@@ -166,7 +166,7 @@ class EWC:
         It omits the constant that arises when the terms of several tasks are merged, which has no gradient.
         """
         penalties = [
-            (importance * (weights[name] - anchor).square()).sum() for name, (importance, anchor) in self.terms.items()
+            (importance * (weights[name] - anchor).square()).sum() for name, (importance, anchor) in self.springs.items()
         ]
         return torch.stack(penalties).sum() * (self.strength / 2) if penalties else torch.zeros(())
 
@@ -176,7 +176,7 @@ class EWC:
 
         Before the reduction, the penalty would be counted once for each rank.
         """
-        for name, (importance, anchor) in self.terms.items():
+        for name, (importance, anchor) in self.springs.items():
             gradient = parameters[name].grad
             assert gradient is not None, "call backward before"
             gradient.addcmul_(importance, parameters[name] - anchor, value=self.strength)
