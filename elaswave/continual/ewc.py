@@ -146,7 +146,7 @@ class EWC:
     """Elastic weight consolidation for plain named tensors and given importances, for experiments without a job."""
 
     def __init__(self, strength: float, *, online: bool = False) -> None:
-        """Start without a penalty; `terms` will hold each parameter's (importance, anchor) pair.
+        """Start without a penalty; `springs` will hold each parameter's (importance, anchor) pair.
 
         With `online`, weights are pulled to where the last task left them; otherwise every task pulls to its own end.
         """
