@@ -26,11 +26,11 @@ from transformers.utils.logging import set_verbosity
 from elaswave.base.internals import TRAINER_INTERNALS
 from elaswave.errors import NotElastic
 from elaswave.integrations import training_arguments
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import checkpointing, framework_loop, launched
 from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
-from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
 from elaswave.integrations.trainer.attributes import replaced
@@ -169,10 +169,6 @@ class Elastic(_AnyTrainer):
     def __scales(self) -> Scales:
         return Scales.of(self)
 
-    @property
-    def __runtime(self) -> Runtime:
-        return Runtime(self.__job)
-
     # -- main worker -------------------------------------------------------------------------------------------
 
     def is_world_process_zero(self) -> bool:
@@ -229,7 +225,7 @@ class Elastic(_AnyTrainer):
         if not self.__has_given_job:
             self.__job = self.job = self.__join()
         if self.__sharding is None:
-            self.__runtime.choose_engine(self.model)
+            framework_loop.choose_engine(self.__job, self.model)
         role.follow_job(self.__job, self.__take_over)
         if self.__fsdp is not None:
             self.__fsdp.begin_training()
@@ -274,7 +270,7 @@ class Elastic(_AnyTrainer):
         self.__scales.exponents = saved.get("exponents", [])
         self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
-            self.__runtime.trackers.resume(runs, logs=role.is_main())
+            framework_loop.trackers(self.__job).resume(runs, logs=role.is_main())
         position = (saved.get("position") or {}) if saved else None
         computation = rollouts.steps_of(self, self.__job, self.__workers, resume_from_checkpoint, position)
         self.__scales.generation = computation.resume(saved)
@@ -282,7 +278,7 @@ class Elastic(_AnyTrainer):
         self.__loads_by_rank = (
             bool(launched.unedited_script)
             and not isinstance(computation, rollouts.Rollouts)
-            and self.__runtime.may_load_by_rank(position, [self.model])
+            and checkpointing.may_load_by_rank(self.__job, position, [self.model])
         )
         if self.__loads_by_rank:
             load = self.__preparation.for_training()(self.get_train_dataloader)
@@ -320,7 +316,6 @@ class Elastic(_AnyTrainer):
         super()._init_training_state(max_steps, per_epoch, epochs, resume, trial)
         self.state.stateful_callbacks.setdefault(Scales.__name__, {})  # a stock Trainer's checkpoint lacks it
         job = self.__job
-        runtime = self.__runtime
         sharded_models = self.__shard_models(max_steps)
         self.__progress = Progress(self, sharded_models)
         with nullcontext() if self.__sharding is None else as_sharded(self):
@@ -342,7 +337,8 @@ class Elastic(_AnyTrainer):
             batches_by_substep=self.__computation.is_by_substep,
             reads_gradients=has_hook(self, "on_pre_optimizer_step") or has_hook(self, "on_optimizer_step"),
         )
-        runtime.follow_framework(
+        framework_loop.follow_framework(
+            job,
             kind,
             corrections,
             after_handover=self.__progress.resume,
@@ -353,7 +349,7 @@ class Elastic(_AnyTrainer):
         position = self.__scales.position
         if self.args.ignore_data_skip and self.state.global_step:
             position = position_without_skip(position, self.state.global_step, per_epoch, self.args.seed)
-        epoch = runtime.resume(loader, position, self.__scales.exponents)
+        epoch = checkpointing.resume(job, loader, position, self.__scales.exponents)
         self.__steps = job.steps(
             loader,
             batches_per_step=self.__computation.batches_per_step,
@@ -467,13 +463,13 @@ class Elastic(_AnyTrainer):
         if self.__next_step is not None:
             self.__next_step = None
             self.__steps = iter(())
-            self.__runtime.leave_loop()
+            framework_loop.leave_loop(self.__job)
         if self.__sharded_files is not None:
             ShardedRuntime(self.__job).wait_for_saves()
         if self.__job is not None:
-            self.__runtime.confirm_owner()  # the Trainer may delete all but the best checkpoint
+            checkpointing.confirm_owner(self.__job)  # the Trainer may delete all but the best checkpoint
             self.__progress.resume()  # a run may have resumed after its last step
-            self.__runtime.keep_last_state(self.__progress)
+            checkpointing.keep_last_state(self.__job, self.__progress)
         return super()._finalize_training(*args, **more)
 
     def store_flos(self) -> None:
@@ -573,7 +569,7 @@ class Elastic(_AnyTrainer):
         else:
             self.__sharded_files.write_scheduler(output_dir)
         if self.__job is not None:
-            self.__runtime.confirm_owner()  # the large files are written; next the Trainer deletes older ones
+            checkpointing.confirm_owner(self.__job)  # the large files are written; next the Trainer deletes older ones
 
     def __load_best_in_step(self) -> None:
         """Load the best checkpoint into a sharded model within the last step, if the arguments ask for it.

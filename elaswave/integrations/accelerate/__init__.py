@@ -35,14 +35,13 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints, loaders, split_batches
 from elaswave.integrations.accelerate.shares import DispatchedShare, RankShare
 from elaswave.integrations.accelerate.trigger import Trigger
-from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface import catching_up, checkpointing, data_parallel, framework_loop, launched
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.own_loaders import divides_itself, has_stream, without_own_iteration
 from elaswave.integrations.interface.releases import check_releases
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
@@ -133,8 +132,8 @@ class Accelerator(accelerate.Accelerator):
             self.__sharded.join(self.__job, self)
         self.job = self.__job  # for scripts
         if (project := self.project_configuration).automatic_checkpoint_naming and project.project_dir:
-            self.__runtime.own_folder(checkpoints.numbered_parent(project))
-        fallback_seed = 0 if job is None and seed is None else self.__runtime.config.training.seed
+            checkpointing.own_folder(self.__job, checkpoints.numbered_parent(project))
+        fallback_seed = 0 if job is None and seed is None else framework_loop.config(self.__job).training.seed
         self.__training = BatchwiseTraining(
             self.__job,
             self.gradient_accumulation_steps,
@@ -161,10 +160,6 @@ class Accelerator(accelerate.Accelerator):
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
         role.follow_job(self.__job, self.__take_over)
-
-    @property
-    def __runtime(self) -> Runtime:
-        return Runtime(self.__job)
 
     def __take_over(self) -> None:
         """Open the trackers on this worker, which succeeds the failed main process."""
@@ -404,7 +399,7 @@ class Accelerator(accelerate.Accelerator):
 
     def __writing(self, final: Path) -> AbstractContextManager[Path]:
         """Return the context in which the main process writes the checkpoint `final`; see `checkpoints.writing`."""
-        self.__runtime.confirm_owner()
+        checkpointing.confirm_owner(self.__job)
         return checkpoints.writing(
             self.project_configuration,
             final,
@@ -421,7 +416,7 @@ class Accelerator(accelerate.Accelerator):
             if any(folder.iterdir()) and not launched.world.is_repeating:
                 if launched.world.barriers.count != barriers_before:
                     worker_log.warning(UNSHARED_FILES)
-                self.__runtime.confirm_owner()
+                checkpointing.confirm_owner(self.__job)
                 checkpoints.add_files(folder, final)
 
     def __run_save_hooks(self, folder: Path) -> list[Any]:
@@ -447,7 +442,7 @@ class Accelerator(accelerate.Accelerator):
             if staging is not None:
                 _link_entries(staging, folder)
             checkpoints.write_position(folder, self.__training.position.state())
-            self.__runtime.confirm_owner()
+            checkpointing.confirm_owner(self.__job)
 
     def register_save_state_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
         """Register a hook that runs on every rank that calls `save_state`."""
@@ -465,7 +460,9 @@ class Accelerator(accelerate.Accelerator):
         parent = Path(self.project_dir) if self.project_configuration.automatic_checkpoint_naming else final.parent
         # The name has run and step: a folder that a failure leaves behind has hard links to a checkpoint's files.
         staging = (
-            parent / f"{STAGING_FOLDER}-{self.__runtime.run_name}-{self.__job.step}" / (final.resolve().name or "root")
+            parent
+            / f"{STAGING_FOLDER}-{checkpointing.run_name(self.__job)}-{self.__job.step}"
+            / (final.resolve().name or "root")
         )
         # With ZeRO the hooks run first, as the journals of stored runs have their gathers in that order.
         is_zero = self.__sharded.deepspeed is not None
@@ -488,8 +485,8 @@ class Accelerator(accelerate.Accelerator):
             remedy = "load it before or after that loop"
             raise NotElastic("a checkpoint", str(input_dir or "the newest"), reason, remedy)
         self.__training.check_can_resume()
-        is_resuming = not self.__runtime.has_entered
-        if not is_resuming and self.__runtime.is_catching_up:
+        is_resuming = not checkpointing.has_entered(self.__job)
+        if not is_resuming and catching_up.is_catching_up(self.__job):
             return  # this worker gets a later state from the others, and the folder may be gone
 
         if is_resuming and self.use_stateful_dataloader:

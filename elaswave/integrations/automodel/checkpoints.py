@@ -22,6 +22,7 @@ from nemo_automodel.shared.parameter_names import canonical_parameter_fqn
 
 from elaswave.engines.sharded.grid import NOW_DIVIDED
 from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
+from elaswave.integrations.interface import checkpointing
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.job import Job
 
@@ -78,7 +79,7 @@ class Checkpoints:
         self._stored_degree: int | None = None
         self._job = job
         self._runtime = ShardedRuntime(job)
-        self._run = self._runtime.run_name
+        self._run = checkpointing.run_name(self._job)
         self._workers: dist.ProcessGroup | None = None
         self.training_loss: float | None = None
         self.position = dict[str, Any]()
@@ -163,7 +164,7 @@ class Checkpoints:
         """Write the present step's checkpoint by Automodel's own code, with a checkpointer for the present workers."""
         recipe = self._recipe
         schedule = recipe.step_scheduler
-        self._runtime.confirm_owner()
+        checkpointing.confirm_owner(self._job)
         if self._workers is not dist.group.WORLD:  # a checkpointer keeps the group and the plans of its workers
             self._workers = dist.group.WORLD
             recipe.checkpointer = recipe.cfg.checkpoint.build(dp_rank=0, tp_rank=0, pp_rank=0, moe_mesh=self._moe_mesh)
@@ -177,7 +178,7 @@ class Checkpoints:
         """Add the job's position to a checkpoint and publish it, after confirming that no worker has failed."""
         self._runtime.confirm_workers()
         if dist.get_rank() == 0:
-            self._runtime.confirm_owner()
+            checkpointing.confirm_owner(self._job)
             text = json.dumps(self._job.position | {"run": self._run, EXPERTS: self._degree})
             Path(path, POSITION_FILE).write_text(text, encoding="utf-8")
         publish(path, **options)

@@ -45,6 +45,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.automodel import experts, settings
 from elaswave.integrations.automodel.checkpoints import Checkpoints
 from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
+from elaswave.integrations.interface.checkpointing import own_folder
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.launch.worker.arrival import starts_as_main
@@ -179,7 +180,7 @@ class Recipe(PlainRecipe):
         with self._job as job:
             job.keep(model, *self.optimizer, *(self.lr_scheduler or ()))
             if self.cfg.checkpoint.enabled:
-                self._runtime.own_folder(self.cfg.checkpoint.checkpoint_dir)
+                own_folder(self._job, self.cfg.checkpoint.checkpoint_dir)
                 self._runtime.on_stop(self._checkpoints.save_at_stop)
             steps = min(schedule.max_steps, schedule.num_epochs * schedule.epoch_len)
             after = self._checkpoints.position or schedule.step

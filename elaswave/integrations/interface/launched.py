@@ -30,12 +30,11 @@ from elaswave.base.patches import Patch
 from elaswave.config import Config, ScriptState
 from elaswave.core.interim import interim_membership, leave_at_exit
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.integrations.interface import accelerate_state
+from elaswave.integrations.interface import accelerate_state, checkpointing
 from elaswave.integrations.interface.default_group import DefaultGroup
 from elaswave.integrations.interface.exchange import shares_folder_with_main
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL
 from elaswave.integrations.interface.role import Role
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
 from elaswave.integrations.interface.world import World
 from elaswave.job import Job
@@ -174,7 +173,7 @@ def join(seed: int | None) -> Job:
     _is_announced = True
     with launcher_variables_restored():
         job = join_job(_with_seed(Config(), seed))
-    Runtime(job).advise("Start the job again, from the script's newest checkpoint if it has one")
+    checkpointing.advise(job, "Start the job again, from the script's newest checkpoint if it has one")
     return job
 
 

@@ -8,9 +8,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.interface import catching_up, checkpointing, data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, role, world
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.launch.worker import arrival
 from elaswave.script.data.order import length_of
 from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
@@ -140,7 +139,7 @@ def sampler_of_present_rank(loader: Any) -> DistributedSampler | None:
 def _is_new_worker() -> bool:
     """Return whether this process runs code that the other workers have already finished."""
     if (job := world.job_in_training) is not None:
-        return Runtime(job).is_catching_up
+        return catching_up.is_catching_up(job)
     return arrival.is_late() if (membership := world.interim_membership) is None else not membership.has_state
 
 
@@ -152,7 +151,7 @@ def _may_be_overwritten() -> bool:
     job = role.job
     if job is None or not (job._has_begun or world.interim_membership is not None):
         return False
-    return _is_new_worker() or Runtime(job).may_resume
+    return _is_new_worker() or checkpointing.may_resume(job)
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface import checkpointing, data_parallel, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
@@ -22,7 +22,6 @@ from elaswave.integrations.interface.own_loaders import (
     loader_of_job,
     sampler_of_present_rank,
 )
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.package import (
     Fabric,
     MisconfigurationException,
@@ -275,6 +274,6 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         """Load a checkpoint, and before the first training loop also resume from the position that is stored in it."""
         self.__training.check_can_resume()
         checkpoint = self.read_state(*args, **more)
-        if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not Runtime(self.job).has_entered:
+        if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not checkpointing.has_entered(self.job):
             self.__training.position.resume(position)
         return checkpoint

@@ -19,8 +19,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import launched
-from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, launched
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import hook_of, only_loader
@@ -81,10 +80,6 @@ class Fit:
     def _trainer(self) -> Any:
         return self._strategy.trainer
 
-    @property
-    def _runtime(self) -> Runtime:
-        return self._strategy.runtime
-
     def keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
         """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
 
@@ -116,7 +111,9 @@ class Fit:
         """Load data as the run did that is resumed at `position`, and replace a loader that was made otherwise."""
         strategy = self._strategy
         was_by_rank = strategy.loader_hook is not None
-        is_by_rank = has_ranks and self._runtime.may_load_by_rank(position, [self._trainer.lightning_module])
+        is_by_rank = has_ranks and checkpointing.may_load_by_rank(
+            strategy.job, position, [self._trainer.lightning_module]
+        )
         strategy.loader_hook = self._hook if is_by_rank else None
         has_other_steps = strategy.workers != launched.initial_workers() or strategy.step_size.may_differ
         loop = self._trainer.fit_loop
@@ -139,12 +136,15 @@ class Fit:
             self._before_fit_loop(partial(self._enter_job, rows))
             if checks and launched.unedited_script:
                 self._strategy.job.keep(trainer.lightning_module)
-                self._before_fit_loop(self._runtime.capture_before_loop())
+                self._before_fit_loop(catching_up.capture_before_loop(self._strategy.job))
             return
         is_ahead = fit._combined_loader is None
         self._enter_job(rows)
         # A new worker would do that check alone, and a resumed run's variables have counted it already.
-        if not self._runtime.has_begun_with_all and (self._strategy.is_sharded or not self._runtime.is_catching_up):
+        job = self._strategy.job
+        if not catching_up.has_begun_with_all(job) and (
+            self._strategy.is_sharded or not catching_up.is_catching_up(job)
+        ):
             self._until_teardown.enter_context(replaced(trainer, num_sanity_val_steps=0))
         elif is_ahead and checks and self._loader is not None:
             self._before_fit_loop(partial(self._tell_of_order, Undo({"data": self._loader.loader.dataset}, set())))
@@ -154,7 +154,7 @@ class Fit:
         module = self._trainer.lightning_module
         if self._strategy.is_sharded or any(map(is_sharded, module.parameters())) or launched.world.job_in_training:
             return False
-        saved = self._runtime.marks_of_run(None, [module])
+        saved = checkpointing.marks_of_run(self._strategy.job, None, [module])
         return has_one_node() or self._reloads if saved is None else SANITY_KEY in saved
 
     def _before_fit_loop(self, action: Callable[[], None]) -> None:
@@ -191,9 +191,9 @@ class Fit:
         loader = self._training_loader()
         for callback in trainer.checkpoint_callbacks:
             if folder := getattr(callback, "dirpath", None):
-                self._runtime.own_folder(folder, getattr(callback, "filename", None) or "")
+                checkpointing.own_folder(job, folder, getattr(callback, "filename", None) or "")
         job.keep(module)
-        has_shards = self._runtime.choose_engine(module)
+        has_shards = framework_loop.choose_engine(job, module)
         if self._reloads and (has_shards or loader.epoch.is_stream):
             reason = "is elastic only for an unsharded model and data with a length"
             remedy = "change one loader's data set instead"
@@ -204,15 +204,15 @@ class Fit:
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         scaler = getattr(strategy.precision_plugin, "scaler", None)
         job.keep(*strategy.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        self._runtime.vouch_for(progress)
-        step_log = StepLog(module, strategy.workers, self._runtime.note_metric_object)
-        self._runtime.follow_monitors(steering_metrics(trainer))
+        framework_loop.vouch_for(job, progress)
+        step_log = StepLog(module, strategy.workers, partial(framework_loop.note_metric_object, job))
+        framework_loop.follow_monitors(job, steering_metrics(trainer))
         module.log = in_place_of(module, "log", step_log.log)
-        strategy.slots = Slots(trainer, self._runtime, strategy.workers, step_log, rows)
+        strategy.slots = Slots(trainer, strategy.runtime, strategy.workers, step_log, rows)
         progress.rewind = strategy.slots.rewind
         strategy.slots.install(self._until_teardown)
         keep_steps_whole(trainer, self._until_teardown)
-        self._runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
+        framework_loop.trackers(job).find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
         if not self._reloads:
             epoch = self._resume(saved[0], loader.loader) if saved else None
@@ -245,7 +245,8 @@ class Fit:
         )
         kind = loader.epoch.loop_kind(self._strategy.workers, loads_by_rank=self._strategy.loader_hook is not None)
         reads_gradients = bool(hooks_of_script(trainer, *BEFORE_UPDATE))
-        self._runtime.follow_framework(
+        framework_loop.follow_framework(
+            self._strategy.job,
             replace(kind, reads_gradients=reads_gradients, follows_sanity_check=self._follows_sanity_check),
             loader.epoch.corrections(self._strategy.step_size.changes),
             after_handover=self._after_handover,
@@ -280,7 +281,7 @@ class Fit:
         update_role()
 
     def _resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
-        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `Runtime.resume`.
+        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `checkpointing.resume`.
 
         `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
         """
@@ -304,4 +305,4 @@ class Fit:
             convert_steps_to_batches(self._trainer)
             # That release didn't divide its losses by the accumulation.
             exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]
-        return self._runtime.resume(loader, position, exponents)
+        return checkpointing.resume(self._strategy.job, loader, position, exponents)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import framework_loop, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.reductions import reduction_of
 from elaswave.integrations.interface.world import Place
@@ -107,7 +107,7 @@ class TrainerLogs:
         update_role()
         loggers = self._strategy.trainer.loggers
         share_log_folders(loggers, is_main=False)
-        take_over_logs(loggers, self._strategy.runtime.trackers.run_ids)
+        take_over_logs(loggers, framework_loop.trackers(self._strategy.job).run_ids)
         self.rows.log_kept()
 
     def _is_step_unlogged(self) -> bool:
@@ -222,7 +222,7 @@ def logged_names(trainer: Any) -> dict[str, Any]:
     """Return the names of the metrics that `self.log` has created in training and validation.
 
     A metric is created when it is first logged, and is in no checkpoint of the Trainer. So a new worker gets it only by
-    replaying steps; see `structure` of `Runtime.follow_framework`.
+    replaying steps; see `structure` of `framework_loop.follow_framework`.
     """
     loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
     return {"the metrics of self.log": [[*loop._results] for loop in loops]}

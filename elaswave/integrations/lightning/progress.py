@@ -17,9 +17,8 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 
 from elaswave.base.log import log
 from elaswave.errors import ConfigError, WorkersDiffer
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import catching_up, launched
 from elaswave.integrations.interface.launched import world
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import hooks_of_script
 from elaswave.job import Job
 from elaswave.state.numerics.digests import digest_of_all, flat
@@ -161,7 +160,7 @@ class Progress:
         weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
         if not weights:
             return
-        is_trained = not Runtime(job).is_catching_up  # otherwise it takes part without comparing
+        is_trained = not catching_up.is_catching_up(job)  # otherwise it takes part without comparing
         compared = weights.items() if is_trained else ()
         digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in compared}
         for name, digest in (job.on_main(lambda: digests) or {}).items():

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.runtime import Runtime
@@ -57,7 +58,7 @@ class ValidationByRanks:
         trainer = loop.trainer
         job = world.job_in_training
         is_of_first_workers = job is not None and self._is_sharded and trainer.sanity_checking
-        with Runtime(job).unrecorded() if job and is_of_first_workers else nullcontext():
+        with catching_up.unrecorded(job) if job and is_of_first_workers else nullcontext():
             loop._on_evaluation_model_eval()
             loop._on_evaluation_start()
             validation = Validation(loop)
@@ -95,19 +96,20 @@ def _logged_outside(validation: Validation) -> Logged:
 
 def _logged_in_training(validation: Validation, job: Job) -> Logged:
     """Run a validation within a training, and return what it has logged. A replay takes that from the journal."""
-    runtime = Runtime(job)
     if validation.is_sanity_check:
-        with runtime.unrecorded():
-            if runtime.is_catching_up and not role.is_successor:
+        with catching_up.unrecorded(job):
+            if catching_up.is_catching_up(job) and not role.is_successor:
                 return validation.stand_in()
-            return _compute(validation, Rounds(job if runtime.has_begun_with_all else None))
-    if runtime.has_caught_up():
-        rounds_of = partial(Rounds, job if runtime.is_between_batches else None)
-        return Logged(*runtime.evaluate_once(lambda: [*_compute(validation, rounds_of())], RECORDED_BYTES_MAX) or ())
+            return _compute(validation, Rounds(job if catching_up.has_begun_with_all(job) else None))
+    if catching_up.has_caught_up(job):
+        rounds_of = partial(Rounds, job if Runtime(job).is_between_batches else None)
+        recorded = catching_up.evaluate_once(job, lambda: [*_compute(validation, rounds_of())], RECORDED_BYTES_MAX)
+        return Logged(*recorded or ())
     validation.meet_successor()
-    with runtime.unrecorded():  # later lines may need the script's variables, and the main worker's hooks true values
+    # Later lines may need the script's variables, and the main worker's hooks need true values.
+    with catching_up.unrecorded(job):
         own = _compute(validation, Rounds(None)) if role.is_main() else validation.stand_in()
-    recorded = runtime.evaluate_once(lambda: [*own], RECORDED_BYTES_MAX)
+    recorded = catching_up.evaluate_once(job, lambda: [*own], RECORDED_BYTES_MAX)
     return Logged(*recorded) if recorded else own
 
 

@@ -19,9 +19,10 @@ import torch
 from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface import checkpointing, framework_loop
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
-from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import ProgressBar, TrainerFn, is_overridden
 from elaswave.integrations.lightning.progress import Progress
@@ -206,7 +207,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
             _save_folder(self.job, Path(filepath), self.lightning_module, owners, rest)
         else:
             write = partial(self.checkpoint_io.save_checkpoint, path=filepath, storage_options=storage_options)
-            self.runtime.confirm_owner()
+            checkpointing.confirm_owner(self.job)
             write_on_main(self.job, checkpoint, write)
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
@@ -318,7 +319,7 @@ class RepeatingStepLoader(StepLoader):
                 fit.advance()
                 fit.on_advance_end()
         self._steps = iter(())
-        self._strategy.runtime.leave_loop()
+        framework_loop.leave_loop(self._strategy.job)
         del fit.on_run_end
         fit.on_run_end()
 
@@ -381,10 +382,10 @@ def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners,
     def publish() -> None:
         if (unfinished / folders.METADATA).exists():  # otherwise the last main worker moved it before it failed
             torch.save(rest, unfinished / METADATA_FILE)
-            Runtime(job).confirm_owner()
+            checkpointing.confirm_owner(job)
             updates.publish(unfinished, folder)
 
-    Runtime(job).confirm_owner()
+    checkpointing.confirm_owner(job)
     updates.finish(folder)  # an earlier save may have left files in the unfinished folder
     save_by_shard(unfinished, model, owners)
     job.on_main(publish)

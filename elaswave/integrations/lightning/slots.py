@@ -25,7 +25,7 @@ import torch
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.interface import catching_up, data_parallel
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import (
@@ -86,7 +86,7 @@ class Slots:
         self._has_batch_hooks = bool(self._hooks & {BATCH_START, BATCH_END})
         self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks behind the update
         if BATCH_END in self._hooks:
-            runtime.hold("training_step's outputs", self._outputs)
+            catching_up.hold(self._runtime.job, "training_step's outputs", self._outputs)
         self._is_only_for_hooks = False  # the slot has this rank's batch, but another one is computed first
         self._has_zeroed = False  # Lightning has counted a call of `zero_grad` in this pass
         self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
@@ -232,7 +232,7 @@ class Slots:
 
     def _watch_module(self) -> None:
         """Report a difference if the hooks that follow change the module's weights or buffers."""
-        if self._ranks > 1 and not self._runtime.is_catching_up:
+        if self._ranks > 1 and not catching_up.is_catching_up(self._runtime.job):
             is_due = self.step.number.bit_count() == 1  # only at powers of two, as it waits for the device
             self._phase.enter_context(watching_module(self._trainer.lightning_module, compares_values=is_due))
 

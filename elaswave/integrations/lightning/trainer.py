@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import checkpointing, framework_loop, launched
 from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
@@ -241,7 +241,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
                 launched.show_size(self.workers)
                 self.__fit.keep_step_size(saved, checkpoint)
             if runs := saved.get("trackers"):
-                self.runtime.trackers.resume(runs, logs=role.is_main())
+                framework_loop.trackers(self.job).resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
         if self.__is_fitting:
             position = next((state.get("position") or {} for state in states if "workers" in state), None)
@@ -279,7 +279,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         if self.job is not None and not self.__is_fitting:
-            self.runtime.keep_trained_weights()
+            checkpointing.keep_trained_weights(self.job)
         super().load_model_state_dict(checkpoint, strict)
 
     def end_epoch(self) -> None:
@@ -410,7 +410,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         @wraps(write)
         def write_as_owner() -> None:
             if self.job is not None:
-                self.runtime.confirm_owner()
+                checkpointing.confirm_owner(self.job)
             write()
 
         if (validation := self.by_ranks.present) is not None:

@@ -17,7 +17,7 @@ from torchtitan.distributed import ParallelDims
 from elaswave.base.log import log
 from elaswave.engines.sharded.grid import NOW_DIVIDED
 from elaswave.errors import ConfigError
-from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface import catching_up, checkpointing
 from elaswave.integrations.torchtitan.data import SIZE_KEY, RankStream
 from elaswave.job import Job
 from elaswave.launch.worker.arrival import starts_as_main
@@ -94,8 +94,8 @@ class Checkpoints:
         manager.states[DATALOADER] = self._stream.stored(own_loaders, position["place"][1])
         manager.states[POSITION] = json.dumps({**position, EXPERTS: self._experts})
         # The other ranks write only after rank 0 has made the plan.
-        if dist.get_rank() == 0 and not Runtime(self._job).is_catching_up:
-            Runtime(self._job).confirm_owner()
+        if dist.get_rank() == 0 and not catching_up.is_catching_up(self._job):
+            checkpointing.confirm_owner(self._job)
             _withdraw(manager._create_checkpoint_id(step))
         manager.save(step, last_step=is_last)
         self._forget_weights()

@@ -33,6 +33,7 @@ from elaswave.base.internals import TORCHTITAN_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Numerics
+from elaswave.integrations.interface import checkpointing, framework_loop
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.torchtitan import recipe
@@ -98,8 +99,9 @@ class Trainer(PlainTrainer):
         self._given_config = config
         self._batches_per_step = recipe.batches_per_step(config, initial_workers())
         self._has_metric_logger = False
-        adapted, changes = recipe.adapted(config, workers, initial_workers(), self._runtime.config.training.seed)
-        if self._runtime.config.training.numerics is not Numerics.FAST:
+        training = framework_loop.config(job).training
+        adapted, changes = recipe.adapted(config, workers, initial_workers(), training.seed)
+        if training.numerics is not Numerics.FAST:
             changes += use_default_tiles(config)
         if starts_as_main():
             log.info("; ".join(["torchtitan trains elastically", *changes]))
@@ -136,7 +138,7 @@ class Trainer(PlainTrainer):
             checkpoints.load(config.checkpoint.load_step)
             self._keep(job)
             if config.checkpoint.enable and not config.checkpoint.load_only:
-                self._runtime.own_folder(self.checkpointer.folder)
+                checkpointing.own_folder(self._job, self.checkpointer.folder)
                 self._runtime.on_stop(lambda: checkpoints.save_at_stop(self.step))
             steps = job.steps(
                 DataLoader(stream, batch_size=None),

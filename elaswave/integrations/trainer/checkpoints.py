@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import checkpointing, launched
 from elaswave.integrations.interface.launched import role, world
-from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.checkpoint_shards import mark_as_being_written, writing_own_files
 from elaswave.integrations.trainer.fsdp_state import without_fsdp
@@ -48,26 +48,22 @@ class Checkpoints:
     update_role: Callable[[], None]
     write_stock_files: Callable[[Any, Any], None]
 
-    @property
-    def _runtime(self) -> Runtime:
-        return Runtime(self.job)
-
     def begin_training(self, resumed: str | None, *, can_resume: bool) -> None:
         """Claim the output folder, and arrange a checkpoint at a stop; without `can_resume`, the job writes its own."""
-        runtime = self._runtime
         args = self.trainer.args
         is_resumed_here = resumed is not None and Path(resumed).resolve() == self._folder.resolve()
-        runtime.saved_step = self.trainer.state.global_step if is_resumed_here else 0
+        checkpointing.note_saved_step(self.job, self.trainer.state.global_step if is_resumed_here else 0)
         if args.save_strategy == "no" and not getattr(args, "enable_jit_checkpoint", False):
             return
-        runtime.own_folder(args.output_dir, has_shards=self.files is not None and not args.save_only_model)
+        has_shards = self.files is not None and not args.save_only_model
+        checkpointing.own_folder(self.job, args.output_dir, has_shards=has_shards)
         if not can_resume:
             return
         if self.files is None:
             self.job.on_stop(self._save_at_stop)
         else:
             ShardedRuntime(self.job).on_stop(self._save_shards_at_stop)
-        runtime.advise(f"{HOW_TO_RESUME} the newest checkpoint in {args.output_dir}")
+        checkpointing.advise(self.job, f"{HOW_TO_RESUME} the newest checkpoint in {args.output_dir}")
 
     def save(self, model: Any, trial: Any) -> None:
         """Save a checkpoint. A script's own way to save the model runs on every rank, and the rest on the main one."""
@@ -86,7 +82,7 @@ class Checkpoints:
         files = self.files
         with nullcontext() if files is None else files.for_checkpoint():
             if is_main := role.claim_main_task():
-                self._runtime.confirm_owner()
+                checkpointing.confirm_owner(self.job)
                 mark_as_being_written(folder)
             self.update_role()
             role.end_main_tasks()
@@ -111,7 +107,7 @@ class Checkpoints:
 
         if (files := self.files) is None:
             vars(self.trainer.state).update(self.job.on_main(save_checkpoint) or {})
-            self._runtime.saved_step = self.trainer.state.global_step
+            checkpointing.note_saved_step(self.job, self.trainer.state.global_step)
             return
         folder = self._folder
         saved = dict[str, Any]()
@@ -140,14 +136,14 @@ class Checkpoints:
     def _update_scales(self) -> None:
         """Give `Scales` the job's present values for a checkpoint, once a training has begun."""
         if self.progress is not None:
-            vars(Scales.of(self.trainer)).update(self._runtime.state())
+            vars(Scales.of(self.trainer)).update(checkpointing.state(self.job))
 
     def _is_saved(self) -> bool:
         """Return whether the present step has a complete checkpoint already.
 
         A stop must not write over it: a kill follows soon, and it may be the only checkpoint.
         """
-        saved_step = self._runtime.saved_step
+        saved_step = checkpointing.saved_step(self.job)
         return 0 < saved_step == self.trainer.state.global_step and self._folder.is_dir()
 
     @property
@@ -159,7 +155,7 @@ class Checkpoints:
 
         The checkpoint is marked as unfinished meanwhile.
         """
-        self._runtime.confirm_owner()
+        checkpointing.confirm_owner(self.job)
         has_shards = self.files is not None and not self.trainer.args.save_only_model
         with writing_own_files(self._folder, has_shards=has_shards), world.alone(), without_fsdp(self.trainer):
             if self.computation is not None:

@@ -22,7 +22,7 @@ from transformers.trainer_pt_utils import nested_concat
 from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device_copies import copy_to_device, fetch
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import catching_up, launched
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
@@ -88,7 +88,7 @@ def _evaluate(
             output = _Evaluation(trainer, job, dataloader, generation, weights).run(plain_loop)
         return [*output, dict(metric_lists(trainer, "eval"))]
 
-    recorded = Runtime(job).evaluate_once(evaluate_together, PREDICTIONS_MAX)
+    recorded = catching_up.evaluate_once(job, evaluate_together, PREDICTIONS_MAX)
     if recorded is None:
         return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     *fields, metrics = recorded

@@ -17,6 +17,7 @@ from accelerate.utils import send_to_device
 
 from elaswave.base.device_copies import copy_to_device, fetch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
 from elaswave.integrations.trainer.generation import without_generation
@@ -62,8 +63,10 @@ class SampledSteps(TrainerSteps):
         runtime = self._runtime
         if self._counts_tokens_ahead:
             self._counts = runtime.count_first(step, lambda batch: [None, self._tokens_ahead(batch)])
-        with runtime.unrecorded(), without_generation():
-            results = runtime.logged(partial(self._sample_together, step), partial(self._sample_own, step))
+        with catching_up.unrecorded(self._job), without_generation():
+            results = catching_up.logged(
+                self._job, partial(self._sample_together, step), partial(self._sample_own, step)
+            )
         self._by_rank = [RankSamples(*result) for result in (results or [])[:: self._group_size]]
         runtime.reseed(step)
 

@@ -13,6 +13,7 @@ from torch.utils.weak import WeakIdRef
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
@@ -291,7 +292,7 @@ class TrainerSteps:
             if gradient is not None or not is_first_round:  # DDP has none either before the first backward pass
                 world.tell(READS_GRADIENTS)
 
-        if self._may_read_gradients and may_differ and not self._runtime.is_catching_up:
+        if self._may_read_gradients and may_differ and not catching_up.is_catching_up(self._job):
             return watching_gradient_reads(warn)
         return nullcontext()
 

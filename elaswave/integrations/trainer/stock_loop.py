@@ -17,8 +17,8 @@ from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.state import GradientState
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.launched import role
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
@@ -136,7 +136,7 @@ class StockStep:
     # -- behind the update -------------------------------------------------------------------------------------
 
     def _note_norm(self, *args: Any, **more: Any) -> Any:
-        norm = Runtime(self.job).logged_norm(self.trainer._get_grad_norm(*args, **more))
+        norm = catching_up.logged_norm(self.job, self.trainer._get_grad_norm(*args, **more))
         self.progress.last_update = norm, None
         return norm
 

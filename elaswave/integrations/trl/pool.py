@@ -38,8 +38,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import log, worker_log
 from elaswave.communicator.torch_group import RUNTIME_CONNECT
 from elaswave.errors import ConfigError, DeadlineExceeded
+from elaswave.integrations.interface import outside_servers
 from elaswave.integrations.interface.launched import role
-from elaswave.integrations.interface.runtime import Runtime, longest_wait_s
 from elaswave.integrations.trl import calls
 from elaswave.integrations.trl.calls import ServerLost
 from elaswave.integrations.trl.server import Client, Server, Weights, WrongWeights
@@ -149,7 +149,7 @@ class ServerPool:
             questions = [partial(question, slice(start, stop)) for start, stop in pairwise(ends)]
             return _join_answers(self._ask_servers(questions, self._weights.name()))
 
-        if self._job is not None and (once := Runtime(self._job).once).is_in_batch:
+        if self._job is not None and (once := outside_servers.once(self._job)).is_in_batch:
             return once.get(ask)
         return ask()
 
@@ -195,7 +195,7 @@ class ServerPool:
     def _assigned_servers(self) -> list[Server]:
         """Return this worker's share of the usable servers; each worker has at least one, if there is any."""
         usable = list(filter(Server.is_usable, self._servers))
-        return usable if self._job is None else Runtime(self._job).deal_out(usable)
+        return usable if self._job is None else outside_servers.deal_out(self._job, usable)
 
     def _ask_servers(self, questions: Sequence[Question], weights_name: str | None) -> list[Any]:
         """Return an answer to each question, asking another server when one fails, or waiting for one to come back.
@@ -243,19 +243,19 @@ class ServerPool:
 
     @property
     def _patience_s(self) -> float:
-        return longest_wait_s(self._job)
+        return outside_servers.longest_wait_s(self._job)
 
     def _report_wait(self) -> None:
         """Tell the node that this worker doesn't hang."""
         if self._job is not None and threading.current_thread() is threading.main_thread():
-            Runtime(self._job).note_waiting(True)
+            outside_servers.note_waiting(self._job, True)
             self._has_reported_wait = True
 
     def _end_wait(self) -> None:
         """Tell the node that this worker has stopped waiting for a server, if it was told of the wait."""
         if self._job is not None and self._has_reported_wait and threading.current_thread() is threading.main_thread():
             self._has_reported_wait = False
-            Runtime(self._job).note_waiting(False)
+            outside_servers.note_waiting(self._job, False)
 
     def _mark_lost(self, server: Server, loss: ServerLost) -> None:
         if server.loss is None:
@@ -271,7 +271,9 @@ class ServerPool:
         """Report that a server is "lost", "back" or "awaited": as a job's event, or without a job as a warning."""
         if self._job is not None:
             step = self._job.step + 1
-            Runtime(self._job).recorder.emit(event_fields.Server, step=step, what=what, url=url, message=message)
+            outside_servers.recorder(self._job).emit(
+                event_fields.Server, step=step, what=what, url=url, message=message
+            )
         elif role.is_main():
             worker_log.warning(message)
 

@@ -28,9 +28,9 @@ from torch.utils.data import IterableDataset
 from elaswave.base.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface import checkpointing, outside_servers
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer import sampling
 from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.generation import unsharded_weights
@@ -129,7 +129,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None, posit
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
     if hasattr(trainer, "_generate_and_score_completions"):
-        marks = Runtime(job).marks_of_run(position, [trainer.model])
+        marks = checkpointing.marks_of_run(job, position, [trainer.model])
         is_wanted = has_hook(trainer, "on_substep_end") and not isinstance(trainer.train_dataset, IterableDataset)
         schedule = Schedule(
             workers=workers,
@@ -273,7 +273,7 @@ class PairRollouts(Rollouts):
 
     def _rewards(self, *args: Any, **more: Any) -> Any:
         """Compute a batch's rewards once, and keep them for whoever computes that batch again."""
-        return self._runtime.once.get(partial(self._plain_rewards, *args, **more))
+        return outside_servers.once(self._job).get(partial(self._plain_rewards, *args, **more))
 
     def _end_step(self, step: Step) -> float:
         """Rescale the step's gradients and loss from a mean to a sum, and return the loss.
@@ -336,8 +336,8 @@ class ScoredRollouts(Rollouts):
 
     def save(self, checkpoint: Path) -> None:
         """Add the generations that later steps will still learn from to a checkpoint."""
-        if (position := self._runtime.state()["position"]) is not None:
-            self._runtime.once.store.save(position["step"], checkpoint / ROLLOUTS_FOLDER)
+        if (position := checkpointing.state(self._job)["position"]) is not None:
+            outside_servers.once(self._job).store.save(position["step"], checkpoint / ROLLOUTS_FOLDER)
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         """Train on a batch's part of its generation; return the generation's size and the completion tokens used.
@@ -351,7 +351,7 @@ class ScoredRollouts(Rollouts):
         if not use.is_first:
             model.train()
             trainer._prepare_inputs(inputs)
-            self._runtime.once.reseed(step.number, step.batch_number)  # dropout differs from step to step
+            outside_servers.once(self._job).reseed(step.number, step.batch_number)  # dropout differs from step to step
         super()._compute_rollout(model, step, inputs)
         parts: Any = trainer._buffered_inputs
         used = [parts[(use.micro_step + number) % len(parts)] for number in range(self.micro_steps)]
@@ -370,7 +370,7 @@ class ScoredRollouts(Rollouts):
         if self._current is None or not trainer.model.training:
             return self._plain_generate(inputs)
         step, use = self._current
-        once = self._runtime.once
+        once = outside_servers.once(self._job)
         span = Span(step.number - use.steps_before, step.number + use.steps_after)
         name = f"rollout-{step.epoch}-{use.generation}"
         if self.schedule.repeats > 1 and not use.steps_before:  # in a smaller job, a later batch may come here first

@@ -1,11 +1,12 @@
 """Adapters reach a job only through the interface that docs/extending.md describes."""
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
 
-from elaswave.integrations.interface import runtime
+from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, outside_servers, runtime
 
 FOLDER = Path(runtime.__file__).parents[1]
 INTERFACE = ("interface/",)
@@ -57,4 +58,6 @@ def test_a_way_past_it_is_recognized(source):
 def test_the_manual_names_all_of_it():
     page = (FOLDER.parents[1] / "docs/extending.md").read_text()
     names = [name for kind in (runtime.Runtime, runtime.ShardedRuntime) for name in vars(kind) if name[0] != "_"]
+    for module in (catching_up, checkpointing, framework_loop, outside_servers):
+        names += re.findall(r"^def ([a-z]\w*)", Path(module.__file__).read_text(), re.MULTILINE)
     assert [name for name in names if f"`{name}`" not in page] == []

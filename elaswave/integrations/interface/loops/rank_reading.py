@@ -7,8 +7,7 @@ from typing import Any
 from torch import nn
 from torch.utils.data import DataLoader
 
-from elaswave.integrations.interface import launched
-from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface import checkpointing, launched
 from elaswave.job import Job
 
 REMEMBERED_MAX = 4  # loaders whose ranks were compared; a script may make a new one for each epoch
@@ -42,7 +41,7 @@ class RankReading:
         self.is_by_rank = self._may_be_by_rank(position)
 
     def _may_be_by_rank(self, position: Mapping[str, Any] | None) -> bool:
-        return bool(launched.unedited_script) and Runtime(self._job).may_load_by_rank(position, self._models)
+        return bool(launched.unedited_script) and checkpointing.may_load_by_rank(self._job, position, self._models)
 
     def for_job(self, loader: DataLoader) -> DataLoader:
         """Return the loader that the job reads in place of the script's."""

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from elaswave.engines.selection import loop_for_kept_models
+from elaswave.integrations.interface import checkpointing
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks
-from elaswave.integrations.interface.runtime import Runtime
 from elaswave.job import loop_of
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
@@ -33,7 +33,7 @@ class TrainingPosition:
     def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
         """Return the training loader with the batch size of the run that is resumed; see `StepSize`."""
         training = self._training
-        return self.size.loader_for(loader, partial(Runtime(training.job).planned_steps_of_run, training.modules))
+        return self.size.loader_for(loader, partial(checkpointing.planned_steps_of_run, training.job, training.modules))
 
     def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
         """Return the next loop's epoch, and set its start: a loaded checkpoint's position, or `skipped` batches in."""
@@ -62,7 +62,7 @@ class TrainingPosition:
     def state(self) -> dict[str, Any]:
         """Return the position of the training as JSON for a framework's checkpoint; `resume` takes it back."""
         training = self._training
-        job_state = Runtime(training.job).state()
+        job_state = checkpointing.state(training.job)
         position = job_state.pop("position") or {"step": 0}
         return {
             "epochs": self._epochs_begun,

@@ -1,0 +1,98 @@
+"""Sets a job up for a framework's training loop, and closes that loop; see docs/extending.md.
+
+Call `choose_engine` before anything else that needs the job's loop, and only once the models are sharded.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import nn
+
+from elaswave.config import Config
+from elaswave.engines.selection import loop_for_kept_models
+from elaswave.job import Job, loop_of
+from elaswave.script.kept import is_sharded
+from elaswave.script.legacy.corrections import Corrections
+from elaswave.script.loop.kind import LoopKind
+from elaswave.script.loop.main_worker.trackers import Trackers
+from elaswave.script.variables.objects import class_of_script
+
+
+def config(job: Job) -> Config:
+    return job.member.config
+
+
+def choose_engine(job: Job, model: nn.Module) -> bool:
+    """Choose the engine for the kept models, and return whether the model is sharded.
+
+    Call this first, as each engine has its own loop.
+    """
+    return any(map(is_sharded, model.parameters())) or not loop_for_kept_models(job).engine.computes_alone
+
+
+def follow_framework(
+    job: Job,
+    kind: LoopKind,
+    corrections: Corrections,
+    *,
+    after_handover: Callable[[], None],
+    held: Sequence[Any] = (),
+    structure: Callable[[], dict[str, Any]] = dict,
+    steps_by_closure: bool = False,
+    replays_batches: bool = True,
+    runs_ahead: bool = False,
+) -> None:
+    """Declare that the next loop is a framework's, and that the job keeps all of that framework's state.
+
+    Args:
+        kind: the loop's world size, and the rules for its data.
+        corrections: the rules that differ from earlier releases, and what a resumed run of those is told.
+        after_handover: called in a new worker that has loaded the state within a step.
+        held: objects that the framework calls, such as callbacks. Instances of the script's classes count as
+            variables of the script.
+        structure: returns what the kept state lacks, so that only a replay can create it.
+        steps_by_closure: whether the optimizer's step computes the batches, through a closure.
+        replays_batches: whether a replayed step needs its batches.
+        runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
+    """
+    loop = loop_of(job)
+    loop.kind = kind
+    loop.corrections = corrections
+    loop.after_handover = after_handover
+    loop.may_run_ahead &= runs_ahead
+    loop.script.note_held([*filter(class_of_script, held)])
+    loop.inspector.framework_structure = structure
+    loop.optimizer_hooks.steps_by_closure |= steps_by_closure
+    loop.replayed.needs_batches &= replays_batches
+
+
+def vouch_for(job: Job, kept_object: Any) -> None:
+    """Declare that a kept object's state can always be sent to new workers, so that the job doesn't check it."""
+    loop_of(job).kept.vouch_for(kept_object)
+
+
+def follow_monitors(job: Job, is_monitored: Callable[[str | None], bool]) -> None:
+    """Tell the job which logged metrics the framework acts on, as in early stopping: those must not lack a rank.
+
+    `is_monitored` gets a metric's name, or None for an unknown name.
+    """
+    loop_of(job).ranks.steering.is_monitored = is_monitored
+
+
+def note_metric_object(job: Job, name: str) -> None:
+    """Tell the job that a metric object, as of torchmetrics, is logged under this name.
+
+    Such an object gathers its own states from the ranks, which matters if the framework acts on that metric.
+    """
+    steering = loop_of(job).ranks.steering
+    steering.monitors_metric_object |= steering.is_monitored(name)
+
+
+def trackers(job: Job) -> Trackers:
+    """Return the runs of experiment trackers, which the next main worker continues."""
+    return loop_of(job).trackers
+
+
+def leave_loop(job: Job) -> None:
+    """Close the loop when the framework has stopped, although the job has offered a further step."""
+    loop_of(job).close_left_step()
