@@ -28,7 +28,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations import training_arguments
 from elaswave.integrations.interface import checkpointing, framework_loop, launched
 from elaswave.integrations.interface.framework_seed import seed_of_job
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import local_ranks, role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
@@ -175,7 +175,7 @@ class Elastic(_AnyTrainer):
         return role.claim_main_task()
 
     def is_local_process_zero(self) -> bool:
-        return world.claim_local_task()
+        return local_ranks.claim_local_task()
 
     def __update_role(self) -> None:
         """Tell callbacks whether this is the main worker."""
@@ -184,7 +184,7 @@ class Elastic(_AnyTrainer):
     def __set_process_zero(self, value: Any) -> None:
         """Set the flags in the Trainer's state by which callbacks tell whether this worker logs and writes."""
         self.state.is_world_process_zero = value
-        self.state.is_local_process_zero = True if world.leads_other_node else value
+        self.state.is_local_process_zero = True if local_ranks.leads_other_node else value
 
     def __take_over(self) -> None:
         """Take over the logging after the main worker has failed.

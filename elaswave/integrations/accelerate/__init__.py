@@ -471,7 +471,7 @@ class Accelerator(accelerate.Accelerator):
         self.__sharded.save(staging, self._models, self._optimizers)
         if self.__save_hooks and not is_zero:
             self.__run_save_hooks(staging)
-            launched.world.wait_for_workers()
+            launched.world.barriers.wait_for_workers()
         return staging
 
     def __without_sharded_states(self) -> AbstractContextManager[None]:
@@ -490,7 +490,7 @@ class Accelerator(accelerate.Accelerator):
             return  # this worker gets a later state from the others, and the folder may be gone
 
         if is_resuming and self.use_stateful_dataloader:
-            launched.world.tell(NOT_STATEFUL)
+            launched.role.tell(NOT_STATEFUL)
         models, optimizers = self._models, self._optimizers
         if input_dir is not None:  # before the script's own hooks read there
             updates.finish(Path(input_dir).expanduser())

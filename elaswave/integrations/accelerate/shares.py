@@ -15,7 +15,7 @@ from accelerate.data_loader import DataLoaderDispatcher, prepare_data_loader
 from accelerate.utils import slice_tensors
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import rank_loading, world
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.state import states
 
@@ -61,7 +61,7 @@ class RankShare:
         self._generator.manual_seed(epoch)
         loader.iteration = epoch
         try:
-            yield from world.load_as_rank(loader, self._rank) if self._is_stream else loader
+            yield from rank_loading.load_as_rank(loader, self._rank) if self._is_stream else loader
         finally:
             _end(loader)
 
@@ -91,7 +91,7 @@ class DispatchedShare:
         dataset: Any = self._loader.dataset
         if hasattr(dataset, "set_epoch"):
             dataset.set_epoch(epoch)
-        stream = world.load_as_rank(self._loader, 0)
+        stream = rank_loading.load_as_rank(self._loader, 0)
         queue = RoundQueue(self._next_round(stream))
         dispatcher = self.loader = self._dispatcher_of(queue)
         parts = iter(dispatcher)
@@ -111,9 +111,9 @@ class DispatchedShare:
         batches = [*islice(stream, self._batches_per_round)]
         plain = [dict(batch) if isinstance(batch, Mapping) else batch for batch in batches]
         digest = hashlib.sha256((states.as_text(plain, sys.maxsize) or "").encode()).hexdigest()
-        if len({*world.gather("a stream's round", digest)}) == 1:
+        if len({*world.collectives.gather("a stream's round", digest)}) == 1:
             return batches
-        return world.broadcast("a stream's round", plain, 0)
+        return world.collectives.broadcast("a stream's round", plain, 0)
 
     def _dispatcher_of(self, queue: "RoundQueue") -> Any:
         """Return Accelerate's dispatcher over the queue, set up to cut out this rank's rows without collectives."""

@@ -6,9 +6,10 @@ An adapter uses:
 - `checkpointing` to save and resume, `catching_up` for a new worker, and `outside_servers` for generation servers.
 - `launched` for the process: `hide_launcher` keeps a framework from making a process group, and gives it that of the
   job's ranks; `join` returns the job.
-- `launched.role` for the main worker: `claim_main_task` before logging or writing, and `follow_job` for a callback at a
-  takeover.
-- `launched.world` for world size, rank and collectives.
+- `launched.role` for the main worker: `claim_main_task` before logging or writing, `follow_job` for a callback at a
+  takeover, and `tell` for a warning.
+- `launched.world` for world size and rank, with its `collectives` and `barriers`; `launched.local_ranks` within a node.
+- `launched.rank_loading` to load data as a rank, and `launched.evaluations` for the evaluations in a script's loops.
 - `wrapped_models.offer_module` for `model.module`, where the framework would have wrapped the model.
 - `loops.batchwise.BatchwiseTraining` and `loops.prepared_loader.Loader` for the whole loop, if the script itself
   iterates over a loader, as with Accelerate.

@@ -21,7 +21,9 @@ from elaswave.base.device import CPU
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface.default_group import DefaultGroup
 from elaswave.integrations.interface.divided_work import rank_for_part
+from elaswave.integrations.interface.local_ranks import LocalRanks
 from elaswave.integrations.interface.process_group import FrameworkCall, run_collective
+from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker.import_hooks import replace_everywhere
 
@@ -52,7 +54,7 @@ FSDP_PLUGIN = "fsdp_plugin"  # in the shared values of `AcceleratorState`
 SET_LAST = "fork_launched"  # the last attribute that the constructor of `PartialState` sets
 
 
-def install(world: World, group: DefaultGroup) -> None:
+def install(world: World, group: DefaultGroup, local_ranks: LocalRanks, evaluations: ScriptEvaluations) -> None:
     """Patch Accelerate's states, so that they describe `world`, and use its process group."""
     ACCELERATE_WORLD.check()
     state: Any = PartialState
@@ -70,12 +72,12 @@ def install(world: World, group: DefaultGroup) -> None:
     @contextmanager
     def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
         """Yield this rank's part of the inputs; all of them while a rank has no worker."""
-        if (rank := rank_for_part(world, "split_between_processes")) is not None:
+        if (rank := rank_for_part(world, evaluations, "split_between_processes")) is not None:
             self = SimpleNamespace(num_processes=world.size, process_index=rank, device=self.device)
             with split(self, inputs, apply_padding) as part:
                 yield part
         else:
-            with world.evaluating():
+            with evaluations.evaluating():
                 yield inputs
 
     state._prepare_backend = prepare_no_backend
@@ -87,7 +89,7 @@ def install(world: World, group: DefaultGroup) -> None:
     for kind in kinds:
         kind.num_processes = answered_by(lambda: world.size)
         kind.process_index = answered_by(world.claim_rank)
-        kind.local_process_index = answered_by(world.claim_local_rank)
+        kind.local_process_index = answered_by(local_ranks.claim_local_rank)
         kind.distributed_type = _with_several_ranks(world, "distributed_type", _distributed_type)
         kind.backend = _with_several_ranks(world, "backend", lambda _: backend_name)
     _wrap_operations(world)

@@ -158,4 +158,4 @@ class Barriers:
 
     def _barrier(self) -> object:
         """Return a barrier's entry for the journal. This method's name appears in messages about waiting workers."""
-        return exchange.ALL_HAVE_COME if self._world.has_divided_loop else None
+        return exchange.ALL_HAVE_COME if self._world.collectives.has_divided_loop else None

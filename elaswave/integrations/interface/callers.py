@@ -56,6 +56,6 @@ def relays_barrier(frame: FrameType) -> bool:
 
 
 def is_of_group(frame: FrameType) -> bool:
-    """Return whether a frame lies between a call of `torch.distributed.barrier` and the `World`."""
+    """Return whether a frame lies between a call of `torch.distributed.barrier` and `Barriers`."""
     is_ours = successor.package_of(frame) == "elaswave" and frame.f_code.co_name.endswith("barrier")
     return is_ours or frame.f_globals.get("__name__", "").startswith("torch.distributed.")

@@ -13,6 +13,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework, is_relay
 from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
@@ -41,22 +42,55 @@ class Collectives:
     """Collects the values of all ranks for a collective, and warns if some ranks are missing.
 
     Attributes:
+        before: exchanges values before the first training.
+        after: exchanges values after a training.
         has_gathered: the script has called a collective in the last evaluation in which it has got all batches.
         has_all_batches: the script's variables cover all batches of that evaluation, and weren't gathered in it.
         follows_imitation: such an evaluation has run since the last training batch or evaluation divided by rank.
         knows_rank: the script has asked for its rank since the last batch or collective.
         is_in_share: the script loops over its rank's share of an evaluation.
+        has_divided_loop: the ranks have divided a loop over a Trainer's loader since the last batch of a training.
     """
 
     _world: "World"
     _role: Role
-    _before: exchange.BeforeTraining
-    _after: exchange.AfterTraining
+    before: exchange.BeforeTraining
+    after: exchange.AfterTraining
     has_gathered: bool = False
     has_all_batches: bool = False
     follows_imitation: bool = False
     knows_rank: bool = False
     is_in_share: bool = False
+    has_divided_loop: bool = False
+
+    def gather(self, name: str, value: Any) -> list[Any]:
+        """Return the values of all ranks; only this worker's value if it has all the data."""
+        return self.collect(name, value, source=None)
+
+    def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
+        return reduced(name, [part.to(tensor.device) for part in self.gather(name, tensor)], reduction)
+
+    def broadcast(self, name: str, value: Any, source: int) -> Any:
+        values = self.collect(name, value, source=source)
+        return values[source % len(values)]  # the list may hold only the source's value
+
+    def ranks_present(self, name: str) -> list[int]:
+        """Return the ranks that have a worker. This is a collective."""
+        return sorted(self.exchange_outside(name, self._world.rank, None, None) or range(self._world.size))
+
+    @property
+    def can_meet_outside(self) -> bool:
+        """Whether this is a place before or after a training at which the script may call a collective."""
+        return bool(hidden_variables) and self._world.loop is None and self._world.is_with_others
+
+    def offer(self, rank: int, parts: list[Any]) -> exchange.Values:
+        """Exchange a list with the present workers, and return the lists by rank.
+
+        Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
+        """
+        if (membership := self._world.interim_membership) is not None:
+            return exchange.offer_after_training(membership, rank, parts)
+        return self.before.offer(parts, self._role.job)
 
     def collect(self, name: str, value: Any, *, source: int | None, combine: Combine | None = None) -> list[Any]:
         """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
@@ -90,10 +124,10 @@ class Collectives:
             is_true = all(other in values for other in range(self._world.size))
             self._review(call, () if self.has_all_batches and not is_true else [*values.values()], is_true=is_true)
         if self.has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
-            self._world.tell(HAS_ALL.format(call=call))
+            self._role.tell(HAS_ALL.format(call=call))
             return [value]
         if self.follows_imitation and source is None and len(values) > 1:
-            self._world.tell(MAY_REPEAT.format(call=call))
+            self._role.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})
 
     def _meet_in_early_loop(self) -> None:
@@ -105,7 +139,7 @@ class Collectives:
         is_early = world.loop is None and world.interim_membership is None and world.job_size > 1
         is_main_thread = threading.current_thread() is threading.main_thread() and not world.is_in_child
         if this_worker.is_unedited and hidden_variables and is_early and is_main_thread and not main_tasks.is_alone:
-            self._before.barrier(self._role.job)
+            self.before.barrier(self._role.job)
 
     def gather_in_batch(
         self, call: str, value: Any, combine: Combine | None = None, *, is_of_script: bool
@@ -120,7 +154,7 @@ class Collectives:
             if is_of_script:
                 loop.collectives.note_script_call(call)
             if is_of_script and loop.collectives.were_imitated:
-                self._world.tell(corrections.REAL_COLLECTIVES)
+                self._role.tell(corrections.REAL_COLLECTIVES)
             exchange.check_storable(call, value)
             values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size, combine)
             if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
@@ -129,7 +163,7 @@ class Collectives:
             if values is not None:
                 return values
             if is_of_script and not loop.script.will_put_back:
-                self._world.tell(BETWEEN_BATCHES.format(call=call))
+                self._role.tell(BETWEEN_BATCHES.format(call=call))
         other = tree_map(_detached, value)
         own_rank = self._world.rank
         return [value if rank == own_rank else other for rank in range(self._world.size)]
@@ -142,7 +176,7 @@ class Collectives:
         """
         loop = self._world.loop
         caller = calling_frame()
-        is_of_share = self.is_in_share and (is_true or not self._world.has_divided_loop)
+        is_of_share = self.is_in_share and (is_true or not self.has_divided_loop)
         if loop is None or loop.is_catching_up or is_of_share or (caller is not None and is_framework(caller)):
             return
         frame = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) in METRICS)
@@ -153,7 +187,7 @@ class Collectives:
         if is_true:
             steering.note_true_values(site, values)
         elif warning := steering.review_stand_in(site, frame, values):
-            self._world.tell(warning)
+            self._role.tell(warning)
 
     def exchange_outside(
         self, call: str, rank: int, value: Any, source: int | None, combine: Combine | None = None
@@ -163,13 +197,13 @@ class Collectives:
             raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
         if (loop := self._world.loop) is not None:
             return exchange.in_training(
-                loop, call, lambda: self._world.rank, value, combine, is_divided=self._world.has_divided_loop
+                loop, call, lambda: self._world.rank, value, combine, is_divided=self.has_divided_loop
             )
         if not hidden_variables:  # no launcher, so there are no other workers
             return {rank: value}
         if (membership := self._world.interim_membership) is not None:
-            return self._after.exchange(membership, call, rank, value, source)
-        return self._before.exchange(call, value, self._role.job, source=source)
+            return self.after.exchange(membership, call, rank, value, source)
+        return self.before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
         """Return a value for every rank; the values of present ranks stand in for the missing ones, with a warning.
@@ -188,7 +222,7 @@ class Collectives:
             if knew_rank and loop is None:
                 reason = f"lacks {lacking}, and the script may have divided its work by rank"
                 raise NotElastic("a collective", call, reason, "run that part again with all workers")
-            self._world.tell(FILLED.format(call=call, ranks=lacking))
+            self._role.tell(FILLED.format(call=call, ranks=lacking))
         return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
 
 

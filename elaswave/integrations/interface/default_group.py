@@ -22,6 +22,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface.peer_objects import PeerUnpickler
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
+from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import replace_everywhere
@@ -77,8 +78,9 @@ class DefaultGroup:
     `has_framework` returns whether a framework trains in the present job, and not a loop of the script's own.
     """
 
-    def __init__(self, world: World, has_framework: Callable[[], bool]) -> None:
+    def __init__(self, world: World, role: Role, has_framework: Callable[[], bool]) -> None:
         self._world = world
+        self._role = role
         self._has_framework = has_framework
         self._stored: Any = vars(c10d._World)["default_pg"]
         self._store = NoStore()
@@ -95,7 +97,7 @@ class DefaultGroup:
         # A wrapper against tracing would add frames to those that tell who asks for a rank.
         for method in filter(inspect.isfunction, vars(RankGroup).values()):
             frames.set_code_exec_strategy(method.__code__, frames._FrameExecStrategy(*[frames._FrameAction.SKIP] * 2))
-        self._of_ranks = RankGroup(self._world, self._of_workers)
+        self._of_ranks = RankGroup(self._world, self._role, self._of_workers)
         is_initialized = c10d.is_initialized
         replacements = {id(getattr(dist, name)): self._without_pickle(getattr(dist, name)) for name in PICKLING}
         replacements[id(is_initialized)] = wraps(is_initialized)(lambda: self._is_initialized())
@@ -165,12 +167,12 @@ class DefaultGroup:
             and asking_parallelism() == "torch.distributed.checkpoint.state_dict_saver"
             and not sys._getframe(2).f_locals.get("no_dist")  # `async_save` asks in any case
             and (this_worker.is_unedited or self._has_framework())
-            and self._world.has_other_ranks
+            and _has_other_ranks(self._world)
         ):
             raise NotElastic("torch.distributed.checkpoint", "save", *SAVES_ALONE)
         if group is not self._of_ranks:
             return group is not None
-        return (self._world.has_other_ranks and not self._is_hidden()) or present.call is not None
+        return (_has_other_ranks(self._world) and not self._is_hidden()) or present.call is not None
 
     def _keeping_ranks(self, destroy: Callable[[Any], None]) -> Callable[..., None]:
         """Return a `destroy_process_group` that spares the group of all ranks, which a later training needs."""
@@ -197,6 +199,12 @@ class DefaultGroup:
             return (getattr(group, plain.__name__) if isinstance(group, RankGroup) else plain)(*arguments, **options)
 
         return collective
+
+
+def _has_other_ranks(world: World) -> bool:
+    """Return whether other ranks have values that this worker lacks."""
+    place = world.place
+    return place is Place.BATCH or (place is Place.OUTSIDE and not world.collectives.has_all_batches)
 
 
 def _asking_group(plain: Callable[[Any], int]) -> Callable[..., int]:

@@ -12,8 +12,9 @@ batches.
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.callers import describe_call, is_relay
 from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.world import World
-from elaswave.launch.worker import successor
+from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
@@ -24,13 +25,13 @@ ALL_BATCHES = (
 )
 
 
-def rank_for_part(world: World, name: str) -> int | None:
+def rank_for_part(world: World, evaluations: ScriptEvaluations, name: str) -> int | None:
     """Return the rank whose part of some work this worker does; None if it does all parts.
 
     All workers call this. `name` is what the script has called.
     """
-    if (rank := world.rank_for_early_work()) is not None:
-        return rank
+    if divides_early_work(world):
+        return evaluations.begin_early_share()
     if _is_part_repeated(world):
         return world.rank
     if not (this_worker.is_unedited and _have_all_come(world, name)):
@@ -39,21 +40,21 @@ def rank_for_part(world: World, name: str) -> int | None:
     return world.rank
 
 
-def rank_for_loop(world: World, name: str) -> int | None:
+def rank_for_loop(world: World, evaluations: ScriptEvaluations, name: str) -> int | None:
     """Return the rank whose batches a script's loop over a loader gets; None if it gets those of all ranks.
 
     The workers don't meet for this, as one may run such a loop alone.
     """
-    if (rank := world.rank_for_early_work(waits=False)) is not None:
-        return rank
+    if divides_early_work(world):
+        return evaluations.begin_early_share(waits=False)
     if world.place is Place.OUTSIDE and _is_part_repeated(world):
-        world.note_divided_work()
-        world.note_divided_loop()
+        _note_divided_work(world)
+        _note_divided_loop(world)
         return world.rank
     if not divides_loop(world):
         return None
     _begin_parts(world, name)
-    world.note_divided_loop()
+    _note_divided_loop(world)
     return world.rank
 
 
@@ -69,12 +70,34 @@ def divides_loop(world: World) -> bool:
         return main_tasks.workers_at_this_place(loop) == world.job_size
     if (membership := world.interim_membership) is not None:
         return world.has_all_ranks if membership.has_state else exchange.was_loop_divided_after(membership)
-    return world.divides_early_work
+    return divides_early_work(world)
+
+
+def divides_early_work(world: World) -> bool:
+    """Return whether this is a place before the first training at which the workers of all ranks can meet."""
+    has_all = arrival.has_one_node() and arrival.launched_workers() == world.job_size
+    can_meet = world.collectives.can_meet_outside
+    is_before = can_meet and world.interim_membership is None and arrival.first_folder() is not None
+    return this_worker.is_unedited and is_before and has_all
+
+
+def _note_divided_work(world: World) -> None:
+    """Note that each rank does its own part of what follows, so that the next collective needs all of them."""
+    world.collectives.knows_rank = True
+    world.collectives.follows_imitation = False
+    world.collectives.has_all_batches = False
+
+
+def _note_divided_loop(world: World) -> None:
+    """Note for new workers that the following collectives belong to a loop over each rank's own batches."""
+    world.collectives.has_divided_loop = True
+    if world.loop is None and (membership := world.interim_membership) is not None and membership.has_state:
+        exchange.note_divided_loop_after(membership)
 
 
 def _begin_parts(world: World, name: str) -> None:
     """Record that each rank begins its part of the call `name`, so that the user is warned if a rank then fails."""
-    world.note_divided_work()
+    _note_divided_work(world)
     loop = world.loop
     if loop is None or loop.engine.computes_alone or not loop.is_in_step:  # a sharded step is repeated with its parts
         caller = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) == "contextlib")

@@ -70,7 +70,7 @@ SHARE_TOO_LARGE = (
     "gather sums in place of predictions, or evaluate fewer samples there",
 )
 SAME_ORDER = "let all ranks call the same collectives in the same order"
-OFFER = "evaluation"  # the kind of all calls of `World.offer`, whose callers compare their names themselves
+OFFER = "evaluation"  # the kind of all calls of `Collectives.offer`, whose callers compare their names themselves
 NEEDS_RANK = "{call} needs a rank that has failed after the training"
 OF_EVALUATION_MAX = 1 << 16  # journal bytes per collective of an evaluation; larger values keep only their shapes
 
@@ -331,7 +331,7 @@ class BeforeTraining:
         return {rank: states.from_text(text, _device()) for rank, text in texts.items()} or None
 
     def offer(self, parts: list[Any], job: Job | None) -> Values:
-        """Exchange a list through files, and return the lists by rank; see `World.offer`.
+        """Exchange a list through files, and return the lists by rank; see `Collectives.offer`.
 
         These lists have a size limit of their own, so that they leave room for the script's collectives.
         """
@@ -472,7 +472,7 @@ def restart_after_training(membership: InterimMembership, call: str) -> None:
 
 
 def offer_after_training(membership: InterimMembership, rank: int, parts: list[Any]) -> Values:
-    """Exchange a list after a training, and return the lists by rank; see `World.offer`.
+    """Exchange a list after a training, and return the lists by rank; see `Collectives.offer`.
 
     Later workers don't come here, so nothing is counted or left for them.
     """

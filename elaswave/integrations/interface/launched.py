@@ -33,8 +33,12 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import accelerate_state, checkpointing
 from elaswave.integrations.interface.default_group import DefaultGroup
 from elaswave.integrations.interface.exchange import shares_folder_with_main
+from elaswave.integrations.interface.local_ranks import LocalRanks
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL
+from elaswave.integrations.interface.rank_loading import RankLoading
+from elaswave.integrations.interface.rank_tasks import claim_last_task
 from elaswave.integrations.interface.role import Role
+from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
 from elaswave.integrations.interface.world import World
 from elaswave.job import Job
@@ -130,7 +134,7 @@ def show_size(workers: int) -> None:
 def _install_world() -> None:
     """Give torch and Accelerate the process group that `world` serves, once."""
     default_group.install()
-    accelerate_state.install(world, default_group)
+    accelerate_state.install(world, default_group, local_ranks, evaluations)
 
 
 def is_launcher_hidden() -> bool:
@@ -205,7 +209,7 @@ def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
     is_early = this_worker.may_fall_back and not (is_resumed or arrival.is_spare())
     if unedited_script and has_launcher() and is_early:
         raise difference
-    world.tell(str(difference))
+    role.tell(str(difference))
 
 
 def report_difference(difference: ConfigError) -> None:
@@ -223,7 +227,7 @@ def loading_as_rank(number: int, group_size: int = 1) -> AbstractContextManager[
 
     `group_size` ranks get the same batch, which is loaded as the first of them.
     """
-    return world.loading_as(number * group_size % world.job_size)
+    return rank_loading.loading_as(number * group_size % world.job_size)
 
 
 def check_joined(job: Job, package: str, entry: str) -> None:
@@ -242,8 +246,11 @@ def _has_framework() -> bool:
 
 
 role = Role(starts_as_main)
-world = World(role, report_difference)
-default_group = DefaultGroup(world, has_framework=_has_framework)
+world = World(role)
+local_ranks = LocalRanks(world, role)
+rank_loading = RankLoading(world, report_difference)
+evaluations = ScriptEvaluations(world, role)
+default_group = DefaultGroup(world, role, has_framework=_has_framework)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:
@@ -424,7 +431,7 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
         return
     with ExitStack() as turn:
         if world.loop is not None or world.interim_membership is not None:
-            is_first = world.rank % (world.node_size if local else world.size) == 0
+            is_first = world.rank % (local_ranks.node_size if local else world.size) == 0
             turn.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
         if not world.has_real_ranks:  # no replacement would finish the block of a first worker that fails
             turn.enter_context(prepare_once(everywhere=not local))
@@ -448,8 +455,8 @@ ACCELERATE_ROLES.check()
 replace_roles(
     PartialState,
     ("is_main_process",),
-    is_last_process=property(lambda _: world.claim_last_task()),
-    is_local_main_process=property(lambda _: world.claim_local_task()),
+    is_last_process=property(lambda _: claim_last_task(world, role)),
+    is_local_main_process=property(lambda _: local_ranks.claim_local_task()),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),
 )

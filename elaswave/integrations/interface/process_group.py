@@ -1,6 +1,6 @@
 """A process group whose members are the ranks of a framework's script, whichever workers run them.
 
-Every collective is one `World.gather`. So it is logged, waits for replacements, and takes passes in a smaller job.
+Every collective is one gather. So it is logged, waits for replacements, and takes passes in a smaller job.
 
 Tensors on the model's GPU travel through NCCL once it has formed, and the host waits for the result. Before and after a
 training, and for tensors on the host, values pass through host memory.
@@ -33,6 +33,7 @@ from elaswave.communicator.process_group import Tensors, completed_work
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.reductions import SLICE_ELEMENTS, in_slices, reduced, reduction_of
+from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.integrations.interface.world import World
 from elaswave.launch.launch_settings import adopt_timeout
@@ -142,9 +143,9 @@ def run_collective(world: World, call: FrameworkCall, collective: Callable[[Any]
     evaluation gets only its own value. Parts of different sizes are concatenated, if the call `takes_uneven_parts`.
     """
     if world.place is Place.ALONE:
-        return world.gather(call.name, value)[0]
+        return world.collectives.gather(call.name, value)[0]
     try:
-        with calling(call), world.without_barriers():  # the collective itself waits
+        with calling(call), world.barriers.skipped():  # the collective itself waits
             return collective(value)
     except _Unfitting as unfitting:
         parts = unfitting.args
@@ -163,11 +164,16 @@ class RankGroup(_AnyGroup):
     """
 
     def __init__(
-        self, world: World, workers: Callable[[], dist.ProcessGroup | None], ranks: Sequence[int] | None = None
+        self,
+        world: World,
+        role: Role,
+        workers: Callable[[], dist.ProcessGroup | None],
+        ranks: Sequence[int] | None = None,
     ) -> None:
         RANK_GROUP.check()
         super().__init__(0, world.job_size)
         self._world = world
+        self._role = role
         self._workers = workers
         self._ranks = ranks
         self.subgroups = list[RankGroup]()
@@ -203,7 +209,7 @@ class RankGroup(_AnyGroup):
         has_all = ranks == [*range(self._world.size)]
         if not has_all and not self._world.subgroups.join(ranks, is_sharded=self._workers() is not None):
             return None
-        self.subgroups.append(RankGroup(self._world, self._workers, None if has_all else ranks))
+        self.subgroups.append(RankGroup(self._world, self._role, self._workers, None if has_all else ranks))
         return self.subgroups[-1]
 
     def _get_backend(self, device: torch.device) -> Any:
@@ -232,7 +238,7 @@ class RankGroup(_AnyGroup):
         call = present.call
         is_in_autograd_function = not torch._C._is_fwd_grad_enabled()
         if is_in_autograd_function and (call is None or call.has_gradients):
-            self._world.expect_collective_in_backward()
+            _expect_collective_in_backward(self._world)
         return f"dist.{operation}" if call is None else call.name
 
     def _of_all(self, operation: str, value: Any, combine: Combine | None = None) -> list[Any]:
@@ -256,7 +262,7 @@ class RankGroup(_AnyGroup):
         if not self._world.subgroups.exist:
             return [value]
         self._world.subgroups.check()
-        of_all = self._world.gather(f"{name}(group)", [ranks, value])
+        of_all = self._world.collectives.gather(f"{name}(group)", [ranks, value])
         if len(of_all) < self._world.job_size:
             raise NotElastic("a collective", name, *AFTER_EVALUATION)
         if self._world.place is Place.BATCH and self._world.rank not in ranks:
@@ -268,7 +274,7 @@ class RankGroup(_AnyGroup):
     def _of_root(self, operation: str, value: Any, root: int) -> Any:
         """Broadcast a value from the member `root`, and return it."""
         if self._ranks is None:
-            return self._world.broadcast(self._begin(operation), value, root)
+            return self._world.collectives.broadcast(self._begin(operation), value, root)
         return self._of_all(operation, value)[root]
 
     def _is_sliced(self, tensor: torch.Tensor) -> bool:
@@ -303,11 +309,11 @@ class RankGroup(_AnyGroup):
         """Gather a tensor from each member; raise `_Unfitting` if `run_collective` is to join uneven parts."""
         parts = self._of_all(operation, tensor.detach())
         takes_uneven_parts = present.call is not None and present.call.takes_uneven_parts
-        is_filled_up = self._world.may_have_smaller_batch and all(part.numel() for part in parts)
+        is_filled_up = _may_have_smaller_batch(self._world) and all(part.numel() for part in parts)
         if takes_uneven_parts and not is_filled_up and any(part.numel() != tensor.numel() for part in parts):
             raise _Unfitting(*parts)
-        if not self._world.may_have_smaller_batch and any(part.numel() != tensor.numel() for part in parts):
-            self._world.tell(UNEVEN_GATHER.format(name=operation))
+        if not _may_have_smaller_batch(self._world) and any(part.numel() != tensor.numel() for part in parts):
+            self._role.tell(UNEVEN_GATHER.format(name=operation))
         return parts
 
     def _for_this_rank(self, output: torch.Tensor, parts: Tensors) -> torch.Tensor:
@@ -315,7 +321,7 @@ class RankGroup(_AnyGroup):
         part = parts[self.rank()].to(output.device)
         if torch._C._current_graph_task_id() == -1:  # not in a backward pass
             return part
-        self._world.check_gathered_gradients()
+        _check_gathered_gradients(self._world)
         return gradient_for(output, part)
 
     # -- what torch calls --------------------------------------------------------------------------------------
@@ -333,7 +339,7 @@ class RankGroup(_AnyGroup):
             return _filled(tensors, [self._in_slices("broadcast", tensor, itemgetter(opts.rootRank))])
         result = self._of_root("broadcast", tensor.detach(), opts.rootRank)
         # Elsewhere another size is the script's mistake, for which `reshape` raises an error.
-        return _filled(tensors, [result if self._world.may_have_smaller_batch else result.reshape(tensor.shape)])
+        return _filled(tensors, [result if _may_have_smaller_batch(self._world) else result.reshape(tensor.shape)])
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> dist.Work:
         self._check_room(outputs[0])
@@ -398,7 +404,7 @@ class RankGroup(_AnyGroup):
 
     def barrier(self, opts: Any = None) -> dist.Work:
         if self._ranks is None:
-            self._world.barrier()
+            self._world.barriers.barrier()
         else:
             self._of_all("barrier", None)
         return completed_work([])
@@ -458,6 +464,29 @@ class RankGroup(_AnyGroup):
     def _root(self, src: int | None, options: dict[str, Any]) -> int:
         """Return the source's rank in this group, which torch's functions take as a global rank or as `group_src`."""
         return self.members.index(src or 0) if options.get("group_src") is None else options["group_src"]
+
+
+def _may_have_smaller_batch(world: World) -> bool:
+    """Return whether this is a batch of an epoch's last step, which the stock frameworks would have padded."""
+    loop = world.loop
+    step = loop.present_step if loop is not None and loop.status.is_computing else None
+    return step is not None and step.ends_epoch and world.imitated is None
+
+
+def _expect_collective_in_backward(world: World) -> None:
+    """Stop overlapping this step's gradient reduction with backward passes, which may call a collective."""
+    loop = world.loop
+    if loop is None or world.imitated is not None or loop.is_catching_up or not loop.engine.computes_alone:
+        return
+    if loop.status.is_computing and loop.status.open_batch is not None:
+        loop.gradients.open().discard_overlapped()
+
+
+def _check_gathered_gradients(world: World) -> None:
+    """Raise NotElastic if the ranks of a model-parallel group would get different gradients from a gather."""
+    if (loop := world.loop) is not None and loop.assignment.partners > 1:
+        reason = "has gradients, which excludes tensor and context parallelism"
+        raise NotElastic("a collective", "all_gather", reason, "detach its tensor, or train without those")
 
 
 def _refuse_messages() -> NoReturn:

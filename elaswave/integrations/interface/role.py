@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from elaswave.base.log import Notices, log
 from elaswave.core.interim import interim_membership
 from elaswave.job import Job
 from elaswave.launch import write_sandbox
@@ -31,6 +32,7 @@ class Role:
         self._job: Callable[[], Job | None] = lambda: None
         self._on_takeover: Callable[[], Callable[[], None] | None] = lambda: None
         self._acts_as_main = False  # within `working_alone(as_main=True)`
+        self._notices = Notices(log)
 
     def follow_job(self, job: Job, on_takeover: Callable[[], None] | None = None) -> None:
         """Let a job decide this worker's role, also after its training. Both arguments are held only weakly.
@@ -140,6 +142,11 @@ class Role:
         """
         with assigned(self, _acts_as_main=self._acts_as_main or as_main), main_tasks.working_alone():
             yield
+
+    def tell(self, text: str) -> None:
+        """Warn once, on the main worker."""
+        if self._notices.is_due(text) and self.is_main():
+            self._notices.tell(text, text)
 
     def _set_is_main(self, is_main: bool) -> None:
         """Record the role, and call the takeover callback if this worker has just become the main one."""

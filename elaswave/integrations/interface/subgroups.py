@@ -26,11 +26,16 @@ UNEVEN_SUBGROUPS = ("leaves out ranks that have no group of their own", "divide 
 
 
 class Subgroups:
-    """The ranks of each subgroup that the script has made."""
+    """The ranks of each subgroup that the script has made.
+
+    Attributes:
+        has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
+    """
 
     def __init__(self, world: "World", role: Role) -> None:
         self._world = world
         self._role = role
+        self.has_script_loop = False
         self._groups = set[tuple[int, ...]]()
 
     def join(self, ranks: Sequence[int], *, is_sharded: bool) -> bool:
@@ -39,7 +44,7 @@ class Subgroups:
         Raises NotElastic unless the loop is one of Accelerate or Fabric, where each rank has its own worker. With a
         sharded model only the group's use is refused, as libraries make groups there that they never use.
         """
-        if len(ranks) > 1 and not (self._world.has_script_loop or is_sharded):
+        if len(ranks) > 1 and not (self.has_script_loop or is_sharded):
             raise NotElastic("dist.new_group", [*ranks], *NEEDS_REAL_RANKS)
         self._groups.add(tuple(ranks))
         if self._world.loop is not None or self._world.interim_membership is not None:

@@ -14,10 +14,8 @@ with a warning.
 
 import os
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from functools import partial
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
 from torch.utils.data import get_worker_info
@@ -25,31 +23,22 @@ from torch.utils.data import get_worker_info
 from elaswave.base.log import Notices, log
 from elaswave.base.topology import View
 from elaswave.core.interim import InterimMembership, interim_membership
-from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel, rank_tasks
 from elaswave.integrations.interface.barriers import Barriers
-from elaswave.integrations.interface.callers import calling_frame, describe_call
 from elaswave.integrations.interface.collectives import Collectives
 from elaswave.integrations.interface.places import ImitatedRank, Place
-from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.subgroups import Subgroups
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
-from elaswave.launch.worker.exit_report import is_worker, this_worker
-from elaswave.run.run_folder import has_begun
+from elaswave.launch.worker.exit_report import is_worker
 from elaswave.script.assigned import assigned
-from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 COMPILED_RANK = "compiled code has read the rank"
 COMPILES_AGAIN = f"{COMPILED_RANK}, so it is compiled again whenever a worker computes a batch of another rank"
-WHILE_LOADING = (
-    "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
-    "call it where the batch is computed",
-)
 
 
 class _Thread(threading.local):
@@ -57,37 +46,28 @@ class _Thread(threading.local):
 
 
 class World:
-    """The world size, rank and collectives that a script sees.
-
-    `on_difference` gets an error that says why a result differs from torchrun's, and raises or logs it.
+    """The place that a script is at, and the world size and rank that it sees there.
 
     Attributes:
+        collectives: serves the script's gathers and broadcasts.
+        barriers: serves its barriers.
+        subgroups: its groups of only some ranks.
+        tasks: the work that it has left to certain ranks.
         resumed_size: the world size of the run that a training continues, if its checkpoint names one.
-        has_shares: whether the ranks have divided an evaluation since the last batch of a training.
-        has_divided_loop: whether they have divided a loop over a Trainer's loader since then.
-        has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
+        open_evaluations: a token for each open context of `ScriptEvaluations.evaluating`.
         imitated: the rank that this worker acts as at present, if any.
     """
 
-    def __init__(self, role: Role, on_difference: Callable[[NotElastic], None]) -> None:
-        self._on_difference = on_difference
+    def __init__(self, role: Role) -> None:
         self.tasks = rank_tasks.RankTasks()
         self._role = role
         self.resumed_size = 0
-        self.has_shares = False
-        self.has_divided_loop = False
-        self.has_script_loop = False
         self.subgroups = Subgroups(self, role)
-        self._before = exchange.BeforeTraining()
-        self._after = exchange.AfterTraining()
-        self.collectives = Collectives(self, role, self._before, self._after)
-        self.barriers = Barriers(self, role, self._before)
-        self.barrier = self.barriers.barrier
-        self.wait_for_workers = self.barriers.wait_for_workers
-        self.without_barriers = self.barriers.skipped
+        self.collectives = Collectives(self, role, exchange.BeforeTraining(), exchange.AfterTraining())
+        self.barriers = Barriers(self, role, self.collectives.before)
         self._pid = os.getpid()
         self._thread = _Thread()
-        self._evaluations = set[object]()  # a token for each open `evaluating` context
+        self.open_evaluations = set[object]()
         self._notices = Notices(log)
         self.imitated: ImitatedRank | None = None
         self._compiled_rank: int | None = None
@@ -114,52 +94,8 @@ class World:
         """Act as a given rank in this context, also within `alone`, as for its batch of a framework's evaluation."""
         with assigned(self, imitated=imitated), assigned(self._thread, is_alone=False):
             if not imitated.is_loading:
-                self._forget_other_compiled_rank()
+                self.forget_other_compiled_rank()
             yield
-
-    @contextmanager
-    def evaluating(self) -> Iterator[None]:
-        """Show a world of one process in this context, where the script has data that ranks would have divided.
-
-        The script may reduce its results later, so whether it has gathered them here is noted.
-        """
-        mark = object()
-        self._evaluations.add(mark)
-        self.has_shares = self.has_divided_loop = False
-        self.collectives.has_gathered = False
-        try:
-            yield
-        finally:
-            if mark in self._evaluations:
-                self._evaluations.remove(mark)
-                self.collectives.has_all_batches = not self.collectives.has_gathered
-                self.collectives.follows_imitation = True
-
-    def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
-        """Yield each batch within its own context of `evaluating`.
-
-        One context for all would not do: a script may keep its iterator, and train before the next batch.
-        """
-        has_gathered = False
-        for batch in _loaded_within(self.alone, batches):
-            with self.evaluating():
-                self.collectives.has_gathered = has_gathered
-                yield batch
-                has_gathered = self.collectives.has_gathered
-
-    def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
-        """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
-        return _loaded_within(partial(self.loading_as, rank), stream)
-
-    def loading_as(self, rank: int) -> AbstractContextManager[None]:
-        """Return the context in which a data set and a collator see this rank."""
-        return self.as_rank(ImitatedRank(rank, self._gather_while_loading, is_loading=True))
-
-    def _gather_while_loading(self, name: str, value: Any) -> list[Any]:
-        """Serve a collective during data loading: repeat this rank's value for all, and report that difference."""
-        if name != "barrier":
-            self._on_difference(NotElastic("a collective", name, *WHILE_LOADING))
-        return [value] * self.job_size
 
     @property
     def is_loading(self) -> bool:
@@ -182,78 +118,6 @@ class World:
         return (loop := self.loop) is not None and loop.replay.is_live
 
     @property
-    def divides_early_work(self) -> bool:
-        """Whether this is a place before the first training at which the workers of all ranks can meet."""
-        has_all = arrival.has_one_node() and arrival.launched_workers() == self.job_size
-        is_before = self.can_meet_outside and self.interim_membership is None and arrival.first_folder() is not None
-        return this_worker.is_unedited and is_before and has_all
-
-    def rank_for_early_work(self, *, waits: bool = True) -> int | None:
-        """Return the rank whose part of the work this worker does before the first training; None if undivided.
-
-        A replacement does that part again, so a standby `waits` here for its rank; else only until the training begins.
-        """
-        if not self.divides_early_work:
-            return None
-        exchange.wait_for_rank(self._role.job, until=lambda: not waits and has_begun(arrival.first_folder()))
-        self.begin_batch()
-        self._before.begin_share()
-        return 0 if successor.is_successor() else exchange.launched_rank()
-
-    def note_divided_work(self) -> None:
-        """Note that each rank does its own part of what follows, so that the next collective needs all of them."""
-        self.collectives.knows_rank = True
-        self.collectives.follows_imitation = False
-        self.collectives.has_all_batches = False
-
-    def note_divided_loop(self) -> None:
-        """Note for new workers that the following collectives belong to a loop over each rank's own batches."""
-        self.has_divided_loop = True
-        if self.loop is None and (membership := self.interim_membership) is not None and membership.has_state:
-            exchange.note_divided_loop_after(membership)
-
-    def begin_share(self) -> None:
-        """Note that each rank begins its own share of an evaluation."""
-        self.begin_batch()
-        self.has_shares = True
-        if self.loop is None and (membership := self.interim_membership) is not None:
-            self._after.begin_share(membership)
-        elif self.loop is None:
-            self._before.begin_share()
-
-    @contextmanager
-    def in_share(self) -> Iterator[None]:
-        """Note that the script loops over its rank's share of an evaluation in this context.
-
-        Collectives there aren't checked for a missing rank: in a smaller job each worker sees all batches, and needs no
-        other rank's value.
-        """
-        self.collectives.is_in_share = True
-        try:
-            yield
-        finally:
-            self.collectives.is_in_share = False
-
-    def begin_batch(self) -> None:
-        """Note that a training batch begins, and forget earlier evaluations.
-
-        An iterator over an evaluation's batches may have been left open.
-        """
-        self.has_shares = self.has_divided_loop = False
-        self.collectives.is_in_share = False
-        self._evaluations.clear()
-        self._forget_other_compiled_rank()
-        self.collectives.follows_imitation = False
-        self.collectives.has_all_batches = False
-        self.collectives.knows_rank = False
-        if (loop := self.loop) is not None:
-            loop.collectives.begin_work()
-            if self.tasks.are_open and loop.status.is_computing:
-                self.tasks.review_in(loop)
-        if self.has_script_loop and loop is not None and loop.engine.computes_alone:
-            self.subgroups.check()
-
-    @property
     def loop(self) -> Loop | None:
         """The loop of the present training, or None."""
         job = self._role.job
@@ -272,17 +136,6 @@ class World:
         """This worker's membership in the job after a training, also once it has joined the next; None before."""
         job = self._role.job
         return interim_membership() if job is None else job.member.interim_membership
-
-    @property
-    def are_all_after_training(self) -> bool:
-        """Whether the workers of all ranks have ended a training together, and no further one has begun."""
-        membership = interim_membership()
-        return membership is not None and membership.has_state and len(membership.worker_ids) == self.job_size
-
-    @property
-    def can_meet_outside(self) -> bool:
-        """Whether this is a place before or after a training at which the script may call a collective."""
-        return bool(hidden_variables) and self.loop is None and self.is_with_others
 
     @property
     def is_with_others(self) -> bool:
@@ -321,23 +174,10 @@ class World:
         if self.imitated is not None:
             return Place.BATCH
         loop = self.loop
-        if self._evaluations or (loop is not None and loop.status.is_computing and loop.status.open_batch is None):
+        if self.open_evaluations or (loop is not None and loop.status.is_computing and loop.status.open_batch is None):
             return Place.ALONE  # in the second case a batch is being loaded, which must be the same on every worker
         is_in_batch = loop is not None and (loop.status.open_batch is not None or loop.script.will_put_back)
         return Place.BATCH if is_in_batch else Place.OUTSIDE
-
-    @property
-    def may_have_smaller_batch(self) -> bool:
-        """Whether this is a batch of an epoch's last step, which the stock frameworks would have padded."""
-        loop = self.loop
-        step = loop.present_step if loop is not None and loop.status.is_computing else None
-        return step is not None and step.ends_epoch and self.imitated is None
-
-    @property
-    def has_other_ranks(self) -> bool:
-        """Whether other ranks have values that this worker lacks."""
-        place = self.place
-        return place is Place.BATCH or (place is Place.OUTSIDE and not self.collectives.has_all_batches)
 
     # -- size and rank -----------------------------------------------------------------------------------------
 
@@ -362,14 +202,14 @@ class World:
         # The script may store its rank.
         if self.loop is None and self.interim_membership is None:
             exchange.wait_for_rank(self._role.job)
-        return self._own_rank(is_main=self._role.claim_main_task())
+        return self.rank_outside(is_main=self._role.claim_main_task())
 
     @property
     def rank(self) -> int:
         """This worker's rank at the present place in the script, as far as it knows without waiting."""
         place = self.place
         if place is Place.OUTSIDE:
-            return self._own_rank(is_main=self._role.is_main())
+            return self.rank_outside(is_main=self._role.is_main())
         if place is Place.BATCH and self.imitated is not None:
             return self.imitated.rank
         loop = self.loop
@@ -386,17 +226,12 @@ class World:
         if (loop := self.loop) is not None:
             loop.ranks.steering.finding = loop.ranks.steering.finding or COMPILED_RANK
 
-    def _forget_other_compiled_rank(self) -> None:
+    def forget_other_compiled_rank(self) -> None:
         """Drop all compiled code if some has another rank than the present one, as torch has no guard for that."""
         if self._compiled_rank is not None and self._compiled_rank != self.rank:
             self._compiled_rank = None
             self._notices.tell(COMPILES_AGAIN, COMPILES_AGAIN)
             torch.compiler.reset()
-
-    @property
-    def imitated_rank(self) -> int:
-        """The rank whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
-        return 0 if self.imitated is None else self.imitated.rank
 
     def view_and_ids(self) -> tuple[View, str, str] | None:
         """Return the view, this worker's id and the main worker's id; None before this worker has trained."""
@@ -407,7 +242,7 @@ class World:
             return view, membership.client.worker_id, next(filter(view.member, membership.successors), "")
         return None
 
-    def _own_rank(self, *, is_main: bool) -> int:
+    def rank_outside(self, *, is_main: bool) -> int:
         """Return this worker's rank outside of batches, where the main worker is rank 0.
 
         A replacement of rank 0 swaps ranks with the main worker. Each `or 1` keeps other workers from reporting rank 0.
@@ -424,59 +259,6 @@ class World:
         return view.rank_of(own_id) or view.rank_of(main_id) or 1
 
     @property
-    def node_size(self) -> int:
-        """The number of ranks on this node, as the script sees it here: at most `size`."""
-        return self.size if arrival.has_one_node() else min(self.size, int(hidden_variables["LOCAL_WORLD_SIZE"]))
-
-    def claim_local_rank(self) -> int:
-        """Return the local rank. On each node, 0 is the main worker, or else the node's first worker."""
-        if self.place is not Place.OUTSIDE:
-            return self.rank % self.node_size
-        is_main = self._role.claim_main_task() if successor.is_script_asking() else self._role.is_main()
-        return 0 if is_main or self.leads_other_node else self._own_rank(is_main=False) % self.node_size or 1
-
-    @property
-    def leads_other_node(self) -> bool:
-        """Whether this is the first worker of a node that doesn't have the main one."""
-        if arrival.has_one_node() or self._role.is_in_extra_batch:
-            return False
-        if (view_and_ids := self.view_and_ids()) is None:
-            is_first = hidden_variables.get("LOCAL_RANK") == "0" and not arrival.is_spare()
-            return is_first and hidden_variables.get("GROUP_RANK", "0") != "0"
-        view, own_id, main_id = view_and_ids
-        node_id = (own := view.member(own_id)) and own.node_id
-        worker_ids = [member.worker_id for member in view.members if member.node_id == node_id]
-        return worker_ids[:1] == [own_id] and main_id not in worker_ids
-
-    def claim_local_task(self) -> bool:
-        """Return whether this worker is to do what follows for its node; see `Role.claim_main_task`."""
-        return self._role.claim_main_task() or self.leads_other_node
-
-    def ranks_present(self, name: str) -> list[int]:
-        """Return the ranks that have a worker. This is a collective."""
-        return sorted(self.collectives.exchange_outside(name, self.rank, None, None) or range(self.size))
-
-    def claim_last_task(self) -> bool:
-        """Return whether this worker is to do the last rank's work. The main worker does it if a rank is missing."""
-        place = self.place
-        if place is Place.ALONE or (place is Place.OUTSIDE and not self.is_complete):
-            return self._role.claim_main_task()
-        is_last = self.claim_rank() == self.job_size - 1
-        if not self.is_with_others:
-            return is_last
-        loop = self.loop
-        warning = rank_tasks.LAST_HAS_FAILED.format(call=describe_call("is_last_process", calling_frame()))
-        if loop is None and (membership := self.interim_membership) is not None and membership.has_state:
-            last_id = rank_tasks.last_worker(membership.worker_ids, membership.successors[0])
-            if rank_tasks.has_failed(last_id, membership.client.newest_view):
-                return self._role.claim_main_task()
-            self.tasks.note([last_id], warning)
-            return last_id == membership.client.worker_id
-        if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
-            self.tasks.note([rank_tasks.last_worker(loop.workers.ids, loop.status.main_id)], warning, loop.workers.ids)
-        return is_last
-
-    @property
     def has_all_ranks(self) -> bool:
         """Whether this is a place outside of batches to which a worker comes for every rank."""
         return self.place is Place.OUTSIDE and self.is_complete
@@ -489,60 +271,7 @@ class World:
         membership = self.interim_membership
         return (arrival.launched_workers() if membership is None else len(membership.worker_ids)) == self.job_size
 
-    # -- collectives -------------------------------------------------------------------------------------------
-
-    def gather(self, name: str, value: Any) -> list[Any]:
-        """Return the values of all ranks; only this worker's value if it has all the data."""
-        return self.collectives.collect(name, value, source=None)
-
-    def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
-        return reduced(name, [part.to(tensor.device) for part in self.gather(name, tensor)], reduction)
-
-    def broadcast(self, name: str, value: Any, source: int) -> Any:
-        values = self.collectives.collect(name, value, source=source)
-        return values[source % len(values)]  # the list may hold only the source's value
-
-    def offer(self, rank: int, parts: list[Any]) -> exchange.Values:
-        """Exchange a list with the present workers, and return the lists by rank.
-
-        Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
-        """
-        if (membership := self.interim_membership) is not None:
-            return exchange.offer_after_training(membership, rank, parts)
-        return self._before.offer(parts, self._role.job)
-
-    def expect_collective_in_backward(self) -> None:
-        """Stop overlapping this step's gradient reduction with backward passes, which may call a collective."""
-        loop = self.loop
-        if loop is None or self.imitated is not None or loop.is_catching_up or not loop.engine.computes_alone:
-            return
-        if loop.status.is_computing and loop.status.open_batch is not None:
-            loop.gradients.open().discard_overlapped()
-
-    def check_gathered_gradients(self) -> None:
-        """Raise NotElastic if the ranks of a model-parallel group would get different gradients from a gather."""
-        if (loop := self.loop) is not None and loop.assignment.partners > 1:
-            reason = "has gradients, which excludes tensor and context parallelism"
-            raise NotElastic("a collective", "all_gather", reason, "detach its tensor, or train without those")
-
     def warn(self, text: str) -> None:
         """Warn on the main worker."""
         if self._role.is_main():
             log.warning(text)
-
-    def tell(self, text: str) -> None:
-        """Warn once, on the main worker."""
-        if self._notices.is_due(text) and self._role.is_main():
-            self._notices.tell(text, text)
-
-
-def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches: Iterable[Any]) -> Iterator[Any]:
-    """Yield batches that are loaded within a context; the code that takes them runs outside of it."""
-    with context():
-        iterator = iter(batches)
-    while True:
-        with context():
-            batch = next(iterator, NO_BATCH)
-        if batch is NO_BATCH:
-            return
-        yield batch

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface import checkpointing, data_parallel, launched
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import rank_loading, role, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
@@ -88,7 +88,7 @@ class RankShare:
     def batches(self, epoch: int) -> Iterator[Any]:
         _set_sampler_epoch(self.loader, epoch)
         is_stream = isinstance(self.loader.dataset, IterableDataset)
-        return world.load_as_rank(self.loader, self._rank) if is_stream else iter(self.loader)
+        return rank_loading.load_as_rank(self.loader, self._rank) if is_stream else iter(self.loader)
 
 
 class WithoutSynchronization:

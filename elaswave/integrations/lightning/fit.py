@@ -124,7 +124,7 @@ class Fit:
         with self._hook.drawing_again():
             loop.setup_data()
         if (steps := self._trainer.estimated_stepping_batches) != estimated:
-            launched.world.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
+            launched.role.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
 
     def begin(self, rows: DirectRows) -> None:
         """Let the fit loop enter the job when it sets up its data, or enter at once if the sanity check needs that."""
@@ -170,7 +170,7 @@ class Fit:
     def _tell_of_order(self, data_before: Undo) -> None:
         """Warn if the training data may lack what the sanity check has changed."""
         if self._trainer.fit_loop._data_source.is_module() or any(data_before.changed_parts()):
-            launched.world.tell(AHEAD_OF_CHECK)
+            launched.role.tell(AHEAD_OF_CHECK)
 
     def _enter_job(self, rows: DirectRows) -> None:
         """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.

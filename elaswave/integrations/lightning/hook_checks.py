@@ -17,7 +17,7 @@ from elaswave.base import lightning_names
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.runtime import digest_of_local
 from elaswave.integrations.lightning.package import ProgressBar
 
@@ -93,6 +93,6 @@ def telling_of_gradient_reads(module: Any, *hooks: str, warning: str = READS_GRA
 
     def warn(_: torch.Tensor | None) -> None:
         if (running_hook := module._current_fx_name) in hooks:
-            world.tell(warning.format(running_hook))
+            role.tell(warning.format(running_hook))
 
     return watching_gradient_reads(warn)

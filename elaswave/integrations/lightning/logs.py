@@ -39,7 +39,7 @@ LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightnin
 
 def update_role() -> bool:
     """Tell Lightning the rank, and return whether this is the main worker. It is not while it acts as another rank."""
-    is_main = role.is_main() and world.imitated_rank == 0
+    is_main = role.is_main() and (world.imitated is None or world.imitated.rank == 0)
     vars(rank_zero_only)["rank"] = 0 if is_main else world.rank or 1
     return is_main
 
@@ -280,7 +280,7 @@ class StepLog:
                 self._step.collect(self._extremes)
             return
         if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
-            value = world.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
+            value = world.collectives.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
         type(module).log(module, name, value, **options)
 
     def show_batch(self) -> None:

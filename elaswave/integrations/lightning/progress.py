@@ -18,7 +18,7 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from elaswave.base.log import log
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations.interface import catching_up, launched
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.lightning.hook_checks import hooks_of_script
 from elaswave.job import Job
 from elaswave.state.numerics.digests import digest_of_all, flat
@@ -60,7 +60,7 @@ class Progress:
         ]
         self._spares_hooks = bool(save_hooks and launched.unedited_script) and not is_sharded
         for owner, name in save_hooks[:1] if is_sharded else ():
-            world.tell(SAVES_EACH_STEP.format(f"{type(owner).__name__}.{name}"))
+            role.tell(SAVES_EACH_STEP.format(f"{type(owner).__name__}.{name}"))
 
     def state_dict(self) -> dict[str, Any]:
         if self._pending_loop_state or not self.is_running:
@@ -95,7 +95,7 @@ class Progress:
         if self._is_sharded and self.is_running:  # a recovery may restore the state in the midst of a step
             self.resume()
 
-    @world.without_barriers()
+    @world.barriers.skipped()
     def _reduced_checkpoint(self) -> dict[str, Any]:
         """Return a checkpoint of the Trainer without the parts that the job keeps itself.
 
@@ -130,7 +130,7 @@ class Progress:
                 log.warning(f"new workers keep their own value, as {error}")
         return name not in self._unsendable_parts
 
-    @world.without_barriers()
+    @world.barriers.skipped()
     def _restore_checkpoint(self, checkpoint: Mapping[str, Any]) -> None:
         """Restore module, data module and callbacks from `_reduced_checkpoint` of another Trainer, as from a file."""
         connector = self._trainer._checkpoint_connector
@@ -203,7 +203,7 @@ def convert_steps_to_batches(trainer: Any) -> None:
     epochs, steps = divmod(progress.total.ready - progress.current.ready, math.ceil(length / accumulate))
     progress.total.increment_by(epochs * length + steps * accumulate + in_epoch - progress.total.ready)
     progress.current.increment_by(in_epoch - progress.current.ready)
-    world.tell(COUNTED_STEPS)
+    role.tell(COUNTED_STEPS)
 
 
 def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:

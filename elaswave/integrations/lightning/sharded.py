@@ -20,7 +20,7 @@ from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import checkpointing, framework_loop
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.lightning.fabric import FabricStrategy
@@ -198,7 +198,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
         elif (validation := self.by_ranks.present) is not None:  # all workers write, and some may run further ranks
             validation.deferred.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
         elif self.slots is not None and self.slots.is_within_batches:
-            world.tell(SAVES_LATER)
+            role.tell(SAVES_LATER)
             self.slots.rewind(checkpoint.get("loops", {}).get("fit_loop", {}))
             self.slots.after_batches.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
         elif self._asked.sharding.sharded_checkpoints:

@@ -26,7 +26,7 @@ import torch
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up, data_parallel
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import (
     AROUND_BACKWARD,
@@ -112,7 +112,7 @@ class Slots:
                 raise
         self._should_stop = self._has_further_slot and trainer.should_stop and trainer.fit_loop._can_stop_early
         if self._should_stop:
-            world.tell(STOPS_LATER)
+            role.tell(STOPS_LATER)
             trainer.should_stop = False
 
     @property
@@ -318,7 +318,7 @@ class Slots:
         loop = self._epoch_loop
         optimization = loop.automatic_optimization
         self._next_batch = NO_BATCH
-        world.begin_batch()
+        evaluations.begin_batch()
         self._log.begin_batch(self.step)
         with self._counters_moved(self._distance):
             kwargs = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)

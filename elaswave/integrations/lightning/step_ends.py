@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
 from elaswave.integrations.lightning.package import callbacks
 from elaswave.integrations.trainer.attributes import replaced
@@ -36,7 +36,7 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
         return
     for owner, name in hooks_of_script(trainer, BATCH_END):
         if isinstance(owner, DECIDING_CALLBACKS):
-            world.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
+            role.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
     for callback in trainer.callbacks:
         if isinstance(callback, DECIDING_CALLBACKS):
             hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
@@ -62,5 +62,5 @@ def _should_validate(loop: Any, data_fetcher: Any) -> bool:
     # True if an interval has ended at one of this step's batches.
     is_overdue = (index + 1) % trainer.val_check_batch <= loop.batch_idx % trainer.accumulate_grad_batches
     if is_overdue:
-        world.tell(VALIDATES_LATER.format(trainer.val_check_batch))
+        role.tell(VALIDATES_LATER.format(trainer.val_check_batch))
     return is_overdue

@@ -379,8 +379,8 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if not (is_in_round or (self.__evaluates_by_ranks and is_script_calling())):
             return self.broadcast(combine([decision, *monitors.votes]))
         if monitors.values and not is_in_round:
-            world.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
-        return combine(world.gather("reduce_boolean_decision", bool(decision)))
+            role.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
+        return combine(world.collectives.gather("reduce_boolean_decision", bool(decision)))
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""
@@ -388,7 +388,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
         def write() -> None:
             if is_outdated:
-                with world.without_barriers():
+                with world.barriers.skipped():
                     checkpoint.update(self.trainer._checkpoint_connector.dump_checkpoint(weights_only=False))
             if self.slots is not None and "loops" in checkpoint:
                 self.slots.rewind(checkpoint["loops"]["fit_loop"])

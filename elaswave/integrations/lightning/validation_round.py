@@ -174,7 +174,7 @@ class Validation:
         if rank == 0 and not role.is_main():
             self.meet_successor()
         if rank != self.rounds.own_rank and not all(map(is_divided, self._evaluation_loop._combined_loader.flattened)):
-            world.tell(UNDIVIDED)
+            role.tell(UNDIVIDED)
 
     def _run(self, rank: int) -> Logged:
         """Run Lightning's evaluation loop over a rank's data, and return what it has logged.
@@ -284,7 +284,7 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
         for undo in undos:
             undo.put_back()
             for path in undo.too_large()[:1]:
-                world.tell(TOO_LARGE.format(path=path))
+                role.tell(TOO_LARGE.format(path=path))
         loop.batch_progress.load_state_dict(progress)
 
     return put_back

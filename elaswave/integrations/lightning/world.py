@@ -12,7 +12,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.accelerate_state import answered_by
 from elaswave.integrations.interface.framework_seed import seed_of_job
-from elaswave.integrations.interface.launched import default_group, role, world
+from elaswave.integrations.interface.launched import default_group, local_ranks, role, world
 from elaswave.integrations.interface.process_group import FrameworkCall, calling, run_collective
 from elaswave.integrations.lightning.package import CPUAccelerator, RunningStage, _get_distributed_sampler
 
@@ -45,9 +45,9 @@ class InWorld(_AnyStrategy):
     broadcast_name = "strategy.broadcast"  # in messages
     world_size: Any = answered_by(lambda: world.size)
     global_rank: Any = answered_by(claim_global_rank)
-    local_rank: Any = answered_by(world.claim_local_rank)
-    num_nodes: Any = answered_by(lambda: world.size // world.node_size)
-    node_rank: Any = answered_by(lambda: world.rank // world.node_size)
+    local_rank: Any = answered_by(local_ranks.claim_local_rank)
+    num_nodes: Any = answered_by(lambda: world.size // local_ranks.node_size)
+    node_rank: Any = answered_by(lambda: world.rank // local_ranks.node_size)
 
     @property
     def root_device(self) -> torch.device:
@@ -58,7 +58,7 @@ class InWorld(_AnyStrategy):
     @property
     def parallel_devices(self) -> list[torch.device] | None:
         """One device for each rank of this node. Each sees its own under the same name."""
-        return None if self.accelerator is None else [self.root_device] * world.node_size
+        return None if self.accelerator is None else [self.root_device] * local_ranks.node_size
 
     @parallel_devices.setter
     def parallel_devices(self, _: Any) -> None:
@@ -97,9 +97,9 @@ class DividedPrediction:
     """The division of the data of `Trainer.predict` among the present workers, as DDP divides it among ranks."""
 
     def __init__(self) -> None:
-        self._ranks = world.ranks_present("Trainer.predict")
+        self._ranks = world.collectives.ranks_present("Trainer.predict")
         if len(self._ranks) < world.size:
-            world.tell(FEWER_PARTS.format(ranks=", ".join(map(str, self._ranks))))
+            role.tell(FEWER_PARTS.format(ranks=", ".join(map(str, self._ranks))))
 
     def sampler_for(self, loader: DataLoader, shuffle: bool, mode: RunningStage | None = None) -> Any:
         """Return the sampler for this worker's part of the data, in place of Lightning's `_resolve_sampler`."""
@@ -110,5 +110,5 @@ class DividedPrediction:
 
     def check_complete(self) -> None:
         """Raise ConfigError if a worker has failed during the prediction, so that its part is missing. Collective."""
-        if len(world.ranks_present("Trainer.predict")) < len(self._ranks):
+        if len(world.collectives.ranks_present("Trainer.predict")) < len(self._ranks):
             raise ConfigError("Trainer.predict", "incomplete", "a worker has failed with its part; predict again")

@@ -13,7 +13,7 @@ from accelerate.state import AcceleratorState
 
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface.accelerate_state import FSDP_PLUGIN
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.request import Sharding, Wrapping
 
 FSDP_STATE = Patch(
@@ -51,9 +51,9 @@ class ShownPlugin:
 
     def note_sharded(self, model: Any) -> None:
         """Enter a sharded model's block classes in the plugin, as Accelerate does; warn of options changed too late."""
-        world.tell(OWN_WRAPPING)
+        role.tell(OWN_WRAPPING)
         if names := [name for name, value in self._options.items() if getattr(self._plugin, name) != value]:
-            world.tell(CHANGED_LATE.format(names=", ".join(names)))
+            role.tell(CHANGED_LATE.format(names=", ".join(names)))
         if self._wraps_declared_blocks:
             self._plugin.transformer_cls_names_to_wrap = [*(getattr(model, "_no_split_modules", None) or ())]
         self._options = dict(vars(self._plugin))

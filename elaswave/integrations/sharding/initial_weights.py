@@ -34,7 +34,7 @@ def start_from_rank_0(model: nn.Module) -> None:
     # A script that starts again later may have loaded a checkpoint, which the first start's weights must not replace.
     if has_begun(folder) or not arrival.has_one_node():
         if not successor.is_successor():  # that one gets the job's weights
-            launched.world.tell(NOT_BROADCAST)
+            launched.role.tell(NOT_BROADCAST)
         return
     rank = None if arrival.is_spare() else exchange.launched_rank()
     adopt_weights_of_main(model, f"sharded-{next(_numbers)}", rank, workers)

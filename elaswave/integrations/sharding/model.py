@@ -178,7 +178,7 @@ def tell_of_own_steps(optimizers: Iterable[Any]) -> None:
     """Warn a script whose own code defines an optimizer's `step` that this method won't get the sharded tensors."""
     for kind in map(type, optimizers):
         if is_of_script(getattr(kind.step, "__module__", "")):
-            launched.world.tell(OWN_STEP.format(name=kind.__name__))
+            launched.role.tell(OWN_STEP.format(name=kind.__name__))
 
 
 def _like_master(value: Any, master: Any) -> Any:

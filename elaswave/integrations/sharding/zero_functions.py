@@ -113,7 +113,7 @@ def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) 
         yield
         if modifier_rank is not None:  # each worker will keep a shard of its own model
             for parameter in parameters:
-                parameter.data.copy_(world.broadcast(NAME, parameter.data, modifier_rank))
+                parameter.data.copy_(world.collectives.broadcast(NAME, parameter.data, modifier_rank))
         return
     if modifier_rank not in (None, 0):
         raise NotElastic(f"{NAME}.modifier_rank", modifier_rank, "may name a worker that has failed", "use 0")

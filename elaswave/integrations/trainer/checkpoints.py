@@ -88,7 +88,7 @@ class Checkpoints:
             role.end_main_tasks()
             self.trainer.save_model(str(folder), _internal_call=True)
         role.end_main_tasks()
-        world.wait_for_workers()
+        world.barriers.wait_for_workers()
         leave_if_abandoned(self.job)
         return is_main or files is not None
 

@@ -15,7 +15,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
-from elaswave.integrations.interface.launched import loading_as_rank, world
+from elaswave.integrations.interface.launched import loading_as_rank, rank_loading, role, world
 from elaswave.integrations.interface.own_loaders import has_own_iteration, unread_copy
 from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
 from elaswave.script.data.streams import NO_BATCH
@@ -155,7 +155,9 @@ class RoundLoader:
         """Yield the rounds of a loader with its own iteration and a `DistributedSampler`. Each worker reads all."""
         ranks = self._rounds.ranks
         loaders = (_loader_of_rank(self._loader, rank, ranks) for rank in range(ranks))
-        by_rank = [world.load_as_rank(loader, rank * world.job_size // ranks) for rank, loader in enumerate(loaders)]
+        by_rank = [
+            rank_loading.load_as_rank(loader, rank * world.job_size // ranks) for rank, loader in enumerate(loaders)
+        ]
         for batches in zip(*by_rank, strict=True):
             yield RoundData(lambda rank, batches=batches: copy.deepcopy(batches[rank]))
 
@@ -168,7 +170,7 @@ class RoundLoader:
             return
         if not self._is_divided_stream:
             if self._is_prepared and ranks > 1:
-                world.tell(UNDIVIDED)
+                role.tell(UNDIVIDED)
             for batch in loader:
                 yield RoundData(lambda _, batch=batch: copy.deepcopy(batch))
             return
@@ -178,7 +180,9 @@ class RoundLoader:
             streams = [loader.dataset.shard(num_shards=ranks, index=rank) for rank in range(ranks)]
         loaders = [_loader_like(loader, stream, batch_size=loader.batch_size, collate_fn=list) for stream in streams]
         if launched.unedited_script and (self._dispatches or is_by_shards):
-            loaders = [world.load_as_rank(part, rank * world.job_size // ranks) for rank, part in enumerate(loaders)]
+            loaders = [
+                rank_loading.load_as_rank(part, rank * world.job_size // ranks) for rank, part in enumerate(loaders)
+            ]
         samples = chain.from_iterable(chain.from_iterable(zip_longest(*loaders, fillvalue=())))
         fills_batches = not (self._dispatches or is_by_shards)
         for parts, count in rounds_of_samples(samples, loader.batch_size, ranks, fills_batches=fills_batches):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.fsdp_plugin import ShownPlugin, without_plugin
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.trainer.attributes import overrides, replaced
@@ -38,7 +38,7 @@ class FsdpState:
         """Report FSDP as enabled from now on, unless the trainer generates; warn if it was reported as off so far."""
         if not self._trainer.is_fsdp_enabled:
             line = ALWAYS_OFF if self._generates else OFF_UNTIL_TRAINING
-            world.tell(line.format(name=type(self._trainer).__name__))
+            role.tell(line.format(name=type(self._trainer).__name__))
         if not self._generates:
             self._show()
 

@@ -17,7 +17,7 @@ from torch.utils.data import DistributedSampler
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, divided_work, launched
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
@@ -45,7 +45,7 @@ class WholeLoader(DataLoaderShard):
     """A prepared loader that gives every worker all batches."""
 
     def __iter__(self) -> Generator[Any, None, None]:
-        return world.evaluate(super().__iter__())
+        return evaluations.evaluate(super().__iter__())
 
 
 class RankLoader(DataLoaderShard):
@@ -73,19 +73,19 @@ class EvaluationLoader(DataLoaderShard):
         return super().__len__() if is_divided else len(whole_of(self))
 
     def __iter__(self) -> Generator[Any, None, None]:
-        rank = divided_work.rank_for_loop(world, "the loop over an evaluation loader")
+        rank = divided_work.rank_for_loop(world, evaluations, "the loop over an evaluation loader")
         if rank is None:
             if world.imitated is not None and world.is_loading:
                 launched.report_difference(NotElastic("a prepared loader", "read by another loader", *NESTED))
             self._is_read_in_batches |= world.place is Place.BATCH
             if not world.is_repeating:
-                world.tell(divided_work.ALL_BATCHES)
+                role.tell(divided_work.ALL_BATCHES)
             yield from checked_whole_of(self)
             return
         self.batch_sampler.process_index = rank % self.batch_sampler.num_processes
         # `keeping_order` has taken the generator from the sampler by which Accelerate gives all ranks one order.
         synchronized = {} if self.synchronized_generator is None else {"generator": self.synchronized_generator}
-        with world.in_share(), assigned(get_sampler(whole_of(self)), **synchronized):
+        with evaluations.in_share(), assigned(get_sampler(whole_of(self)), **synchronized):
             yield from super().__iter__()
 
 
@@ -134,7 +134,7 @@ class Preparation:
         if isinstance(loader, DataLoaderAdapter):
             return self._prepare(loader, *args, **more)
         own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
-        is_early = own is None and self._group_size == 1 and world.divides_early_work
+        is_early = own is None and self._group_size == 1 and divided_work.divides_early_work(world)
         if (self.is_for_evaluation or is_early) and not (has_stream(loader) or self._config.dispatch_batches):
             with world.alone(False), data_parallel.keeping_order(loader):
                 own = _as(EvaluationLoader, self._prepare(loader, *args, **more))

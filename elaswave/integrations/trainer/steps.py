@@ -15,7 +15,7 @@ from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.integrations.trainer.attributes import overrides, replaced
@@ -150,7 +150,7 @@ class TrainerSteps:
             if runtime.is_pause(inputs):
                 yield
                 continue
-            world.begin_batch()
+            evaluations.begin_batch()
             self._metrics.begin_batch()
             counted = _versions_in(inputs) if self._counts_tokens_ahead else None
             if self._context_size > 1:  # it is cut in place, and may be computed again
@@ -290,7 +290,7 @@ class TrainerSteps:
 
         def warn(gradient: torch.Tensor | None) -> None:
             if gradient is not None or not is_first_round:  # DDP has none either before the first backward pass
-                world.tell(READS_GRADIENTS)
+                role.tell(READS_GRADIENTS)
 
         if self._may_read_gradients and may_differ and not catching_up.is_catching_up(self._job):
             return watching_gradient_reads(warn)

@@ -169,7 +169,7 @@ class Rollouts(TrainerSteps):
     @contextmanager
     def training(self) -> Iterator[None]:
         if self.ranks > 1:
-            world.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
+            role.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
         serving = nullcontext() if self._servers is None else self._servers.serving(self._job)
         with serving, replaced(self._trainer, **self._replacement_methods()):
             yield
@@ -217,7 +217,7 @@ class Rollouts(TrainerSteps):
             if self.micro_steps == 1:
                 self._runtime.pause_between_rounds(step)
             else:
-                world.tell(LATE_HOOKS)
+                role.tell(LATE_HOOKS)
         for inputs in step:
             if self._runtime.is_pause(inputs):
                 yield

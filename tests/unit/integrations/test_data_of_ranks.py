@@ -168,7 +168,7 @@ def test_early_calls_match_only_their_kind_also_for_a_process_that_leaves_some_o
 
 
 def test_a_loader_that_the_script_has_prepared_early_trains_every_row(tmp_path, monkeypatch):
-    monkeypatch.setattr(type(launched.world), "divides_early_work", True)
+    monkeypatch.setattr(divided_work, "divides_early_work", lambda _: True)
     arguments = elastic.TrainingArguments(str(tmp_path), use_cpu=True, num_train_epochs=1, save_strategy="no")
     trainer = elastic.Trainer(Counter(), arguments, train_dataset=(rows := [{"shard": row} for row in range(6)]))
     loader = trainer.accelerator.prepare(torch.utils.data.DataLoader(rows))

@@ -113,7 +113,7 @@ def test_only_an_unedited_script_without_work_falls_back_for_that(script, steps,
     told = []
     difference = ConfigError("this", "habit", "differs")
     monkeypatch.setattr(launched, "has_launcher", lambda: True)
-    monkeypatch.setattr(launched.world, "tell", told.append)
+    monkeypatch.setattr(launched.role, "tell", told.append)
     monkeypatch.setattr(launched, "unedited_script", script)
     monkeypatch.setattr(launched, "this_worker", WorkerStatus(steps_trained=steps))
     launched.fall_back_or_warn(difference, is_resumed=is_resumed)

@@ -29,7 +29,7 @@ class Stream(IterableDataset):
 @pytest.fixture(autouse=True)
 def told(monkeypatch):
     lines = []
-    monkeypatch.setattr(launched.world, "tell", lines.append)
+    monkeypatch.setattr(launched.role, "tell", lines.append)
     return lines
 
 

@@ -99,6 +99,6 @@ def test_a_collective_in_a_stream_is_named(monkeypatch: pytest.MonkeyPatch):
     named = []
     monkeypatch.setattr(launched, "fall_back_or_warn", lambda error, **_: named.append(str(error)))
     monkeypatch.setattr(launched.world, "resumed_size", 2)
-    stream = (launched.world.gather("gather", number) for number in range(1))
-    assert [*launched.world.load_as_rank(stream, 1)] == [[0, 0]]
+    stream = (launched.world.collectives.gather("gather", number) for number in range(1))
+    assert [*launched.rank_loading.load_as_rank(stream, 1)] == [[0, 0]]
     assert "while a batch is loaded" in named[0]

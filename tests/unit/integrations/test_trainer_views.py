@@ -23,7 +23,7 @@ class Net(torch.nn.Linear):
 @pytest.fixture(autouse=True)
 def fresh(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(adapter.world, "_notices", Notices(log))
+    monkeypatch.setattr(adapter.role, "_notices", Notices(log))
     yield
     adapter.remove_plugin()
 

@@ -154,7 +154,7 @@ def test_a_resumed_run_keeps_its_batches_and_tells_what_differs(begins_with_hook
         def on_substep_end(self, *_, **__):
             pass
 
-    monkeypatch.setattr(door.world, "_notices", Notices(log))
+    monkeypatch.setattr(door.role, "_notices", Notices(log))
     whole, resumed = (elastic(2, save_strategy="steps", save_steps=1, max_steps=2, output_dir="out") for _ in range(2))
     (whole if begins_with_hook else resumed).add_callback(Idle())
     whole.train()

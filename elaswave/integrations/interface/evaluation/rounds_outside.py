@@ -60,7 +60,7 @@ class OutsideRanks:
 
         Only unedited scripts share it: one that imports its adapter is allowed to evaluate on a single worker.
         """
-        if not (launched.unedited_script and world.can_meet_outside):
+        if not (launched.unedited_script and world.collectives.can_meet_outside):
             return seed
         self._has_met = True
         membership = world.interim_membership
@@ -77,7 +77,7 @@ class OutsideRanks:
             return seed
         if any(start[1:] != of_ranks[0][1:] for start in of_ranks):  # compares data and weights
             self.are_real = False
-            world.tell(ALONE.format(why=UNLIKE))
+            role.tell(ALONE.format(why=UNLIKE))
             return seed
         return of_ranks[0][0]  # the seed of rank 0
 
@@ -90,7 +90,7 @@ class OutsideRanks:
         if folder is None or arrival.launched_workers() != world.job_size:
             return False
         if not arrival.has_one_node():
-            world.tell(ALONE.format(why=NO_LINKS))
+            role.tell(ALONE.format(why=NO_LINKS))
             return False
         # Until the training begins, a standby may have to take a failed worker's rank.
         exchange.wait_for_rank(role.job, until=lambda: has_begun(folder))
@@ -109,15 +109,15 @@ class OutsideRanks:
         """
         if not self.are_real:
             return None
-        offers = world.offer(self.rank, [call, value])
+        offers = world.collectives.offer(self.rank, [call, value])
         is_complete = len(offers) == world.job_size
         if is_complete and all(offer[:1] == [call] for offer in offers.values()):
             return [offers[rank][1] for rank in sorted(offers)]
         self.are_real = False
         if all(offers.values()) and LACKS_RANK not in offers.values():  # no worker has given up yet
-            offers = world.offer(self.rank, GIVES_UP if is_complete else LACKS_RANK)
+            offers = world.collectives.offer(self.rank, GIVES_UP if is_complete else LACKS_RANK)
         elif is_complete:
-            world.tell(ALONE.format(why=UNSENT))
+            role.tell(ALONE.format(why=UNSENT))
         _restart_if_asked(offers)
         return None
 
@@ -125,7 +125,7 @@ class OutsideRanks:
         """End the shared evaluation, and tell the workers that may still wait in an exchange."""
         if self.are_real:
             self.are_real = False
-            _restart_if_asked(world.offer(self.rank, GIVES_UP))
+            _restart_if_asked(world.collectives.offer(self.rank, GIVES_UP))
 
     def find_main(self) -> None:
         """Update this worker's rank after a training, once the workers have given up sharing.

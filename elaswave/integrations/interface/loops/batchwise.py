@@ -15,7 +15,7 @@ from elaswave.core.ending import errors_end_worker
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks, place_in_script
 from elaswave.integrations.interface.loops.rank_reading import RankReading
@@ -85,7 +85,7 @@ class BatchwiseTraining:
         fallback_seed: int = 0,
         group_size: int = 1,
     ) -> None:
-        world.has_script_loop = True
+        world.subgroups.has_script_loop = True
         self.job = job
         self.group_size = group_size
         self.is_resumed = False
@@ -395,7 +395,7 @@ class BatchwiseTraining:
         self._is_weighed = False
         rates = self._learning_rates()
         role.is_main()  # for its side effect: a new main worker takes over here at the latest
-        world.begin_batch()
+        evaluations.begin_batch()
         loop = loop_of(self.job)
         yield batch
         role.end_main_tasks()

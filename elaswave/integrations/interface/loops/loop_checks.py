@@ -10,7 +10,7 @@ from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
 from elaswave.launch.launch_settings import with_launcher_settings
@@ -133,7 +133,7 @@ class LoopChecks:
             return
         if not (self._training.is_resumed or this_worker.has_earlier_work):
             raise refusal
-        world.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
+        role.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
 
     def check_iterators(self, script_loop: ScriptLoop | None) -> None:
         """Refuse, or warn of, other iterators that the loop's body has advanced in a repeated batch.

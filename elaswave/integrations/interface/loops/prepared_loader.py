@@ -22,7 +22,7 @@ from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.callers import calling_frame
 from elaswave.integrations.interface.divided_work import ALL_BATCHES
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.loops import shares
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
@@ -132,7 +132,7 @@ class Loader:
         After an evaluation's last collective, the journal doesn't tell that any more.
         """
         job = self._training.job
-        return world.has_shares and job._has_begun and loop_of(job).is_catching_up
+        return evaluations.has_shares and job._has_begun and loop_of(job).is_catching_up
 
     @property
     def _has_real_ranks(self) -> bool:
@@ -312,7 +312,7 @@ class Loader:
         shares.begin(stage, training)
         share = self.share = self.share_of(shares.rank_in(stage, training))
         batches = share.batches(self.epoch)
-        with loop.engine.needing_ranks(launched.initial_workers()), world.in_share():
+        with loop.engine.needing_ranks(launched.initial_workers()), evaluations.in_share():
             for batch in islice(batches, self._skipped, None):
                 role.end_main_tasks()
                 yield self._to_device(batch)
@@ -331,13 +331,13 @@ class Loader:
         training = self._training
         loop = loop_of(training.job)
         if self._has_told_share:
-            world.tell(ALL_BATCHES)
+            role.tell(ALL_BATCHES)
         dataset: Any = self.loader.dataset
         if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, training.data_ranks):
             dataset.set_epoch(self.epoch)
         outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
         self._outputs = outputs
-        with closing(world.evaluate(outputs.iterate(self._unskipped()))) as host_batches:
+        with closing(evaluations.evaluate(outputs.iterate(self._unskipped()))) as host_batches:
             for host_batch in host_batches:
                 role.end_main_tasks()
                 batch = self._to_device(host_batch)

@@ -20,9 +20,10 @@ from weakref import WeakSet
 import torch
 from torch.utils.data import DataLoader
 
+from elaswave.core.interim import interim_membership
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation import early_weights
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import evaluations, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.places import Place
 from elaswave.job import loop_of
@@ -68,10 +69,16 @@ def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
     if loop is not None:
         return _stage_in(loop)
     if job.member.has_finished:
-        return Stage.AFTER_TRAINING if world.are_all_after_training else None
+        return Stage.AFTER_TRAINING if _are_all_after_training() else None
     is_first_training = job.member.interim_membership is None
     can_meet = is_first_training and arrival.has_one_node() and arrival.first_folder() is not None
     return Stage.BEFORE_TRAINING if can_meet and will_have_real_ranks(training) else None
+
+
+def _are_all_after_training() -> bool:
+    """Return whether the workers of all ranks have ended a training together, and no further one has begun."""
+    membership = interim_membership()
+    return membership is not None and membership.has_state and len(membership.worker_ids) == world.job_size
 
 
 def _stage_in(loop: Loop) -> Stage | None:
@@ -113,7 +120,7 @@ def begin(stage: Stage, training: BatchwiseTraining) -> None:
         loop.close_left_step()
     if stage is Stage.REAL_RANKS or (stage is Stage.SHARDED and not loop.is_catching_up):
         loop.ranks.begin_evaluation()
-    world.begin_share()
+    evaluations.begin_share()
 
 
 def _begin_before_training(training: BatchwiseTraining) -> None:
