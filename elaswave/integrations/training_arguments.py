@@ -13,7 +13,7 @@ from elaswave.base.patches import Patch
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.zero_functions import serve_deepspeed
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.integrations.trainer.request import take_sharding
 from elaswave.integrations.trl.schedule import check_generation_batch
 
@@ -67,7 +67,7 @@ def post_init(args: Any) -> None:
         serve_deepspeed(sharding)
     if isinstance(args.output_dir, str):  # a script may name it by the time at which its process starts
         args.output_dir = launched.name_of_main_worker(args.output_dir)
-    with replaced(args, fsdp=None):
+    with shadowed(args, fsdp=None):
         _post_init(args)
         fsdp_when_off = args.fsdp
     if args.fsdp is None:

@@ -33,7 +33,7 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in
 from elaswave.integrations.trainer.checkpoints import Checkpoints
 from elaswave.integrations.trainer.data import EpochData, position_without_skip
@@ -116,7 +116,7 @@ class Elastic(_AnyTrainer):
         role.end_main_tasks()
         remove_plugin()  # of an earlier Trainer
         # The job saves at a stop, and transformers' handler of SIGTERM would displace the job's.
-        with replaced(args, fsdp=training_arguments.fsdp_when_off, enable_jit_checkpoint=False):
+        with shadowed(args, fsdp=training_arguments.fsdp_when_off, enable_jit_checkpoint=False):
             super().__init__(model, args, *rest, **more)
         self.__fsdp: FsdpState | None = None
         if self.__sharding is not None and self.__sharding.is_fsdp2:
@@ -286,7 +286,7 @@ class Elastic(_AnyTrainer):
         else:
             refuse_split_batches(self.args, self.__workers)
             load = world.alone()(self.get_train_dataloader)
-        with computation.training(), replaced(self, get_train_dataloader=load), without_gather_of_loss():
+        with computation.training(), shadowed(self, get_train_dataloader=load), without_gather_of_loss():
             return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:

@@ -31,7 +31,7 @@ from elaswave.integrations.lightning.slots import Slots
 from elaswave.integrations.lightning.step_ends import keep_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker.arrival import has_one_node
 from elaswave.script.kept import is_sharded
 from elaswave.script.legacy import step_size
@@ -94,7 +94,7 @@ class Fit:
         workers = self._strategy.workers
         size.resume(position, kept, workers=workers, accumulation=accumulation, workers_now=workers)
         if size.accumulation != self._trainer.accumulate_grad_batches:
-            self._until_teardown.enter_context(replaced(self._trainer, accumulate_grad_batches=size.accumulation))
+            self._until_teardown.enter_context(shadowed(self._trainer, accumulate_grad_batches=size.accumulation))
 
     def prepare_loading(self, *, has_ranks: bool) -> None:
         """Load data as in a new run, where it sees the rank if `has_ranks`.
@@ -105,7 +105,7 @@ class Fit:
         self._strategy.loader_hook = self._hook if has_ranks else None
         source = self._trainer.fit_loop._data_source
         make_loader = partial(self._hook.call_of_framework, source.dataloader)
-        self._until_teardown.enter_context(replaced(source, dataloader=make_loader))
+        self._until_teardown.enter_context(shadowed(source, dataloader=make_loader))
 
     def resume_loading(self, position: Any, *, has_ranks: bool) -> None:
         """Load data as the run did that is resumed at `position`, and replace a loader that was made otherwise."""
@@ -145,7 +145,7 @@ class Fit:
         if not catching_up.has_begun_with_all(job) and (
             self._strategy.is_sharded or not catching_up.is_catching_up(job)
         ):
-            self._until_teardown.enter_context(replaced(trainer, num_sanity_val_steps=0))
+            self._until_teardown.enter_context(shadowed(trainer, num_sanity_val_steps=0))
         elif is_ahead and checks and self._loader is not None:
             self._before_fit_loop(partial(self._tell_of_order, Undo({"data": self._loader.loader.dataset}, set())))
 
@@ -165,7 +165,7 @@ class Fit:
             action()
             plain_run()
 
-        self._until_teardown.enter_context(replaced(fit, run=partial(run, fit.run)))
+        self._until_teardown.enter_context(shadowed(fit, run=partial(run, fit.run)))
 
     def _tell_of_order(self, data_before: Undo) -> None:
         """Warn if the training data may lack what the sanity check has changed."""

@@ -23,7 +23,7 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.reductions import reduction_of
 from elaswave.integrations.interface.world import Place
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.assigned import assigned
@@ -151,7 +151,7 @@ class DirectRows:
     def install(self, until_teardown: ExitStack) -> None:
         """Route each logger's `log_metrics` through `_log` until the teardown."""
         for logger in self._trainer.loggers:
-            until_teardown.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
+            until_teardown.enter_context(shadowed(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
 
     def awaited(self) -> AbstractContextManager[None]:
         """Keep no copy of rows in this context: the next main worker waits for them, and logs them if it must."""

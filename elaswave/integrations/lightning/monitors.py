@@ -21,7 +21,7 @@ import torch
 from elaswave.base import lightning_names
 from elaswave.base.user_code import module_of
 from elaswave.integrations.lightning.package import callbacks
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 
 KEY = "monitors"  # in the states of a Trainer
 METRICS = {"callback_metrics", "logged_metrics", "progress_bar_metrics"}  # its properties that have what was logged
@@ -79,10 +79,10 @@ class Monitors:
         for callback in trainer.callbacks:
             if isinstance(callback, callbacks.EarlyStopping):
                 until_teardown.enter_context(
-                    replaced(callback, _evaluate_stopping_criteria=partial(self._stops, callback))
+                    shadowed(callback, _evaluate_stopping_criteria=partial(self._stops, callback))
                 )
             elif isinstance(callback, callbacks.ModelCheckpoint):
-                until_teardown.enter_context(replaced(callback, check_monitor_top_k=partial(self._saves, callback)))
+                until_teardown.enter_context(shadowed(callback, check_monitor_top_k=partial(self._saves, callback)))
 
     def _values_of_others(self, callback: Any, current: torch.Tensor) -> list[float]:
         """Return the other ranks' values of a callback's metric; empty as long as all ranks have had the same."""
@@ -121,7 +121,7 @@ class Monitors:
         if not states or len(states[0]) != len(of_rank_0):  # a resumed run forgets the scores of another folder
             states = [of_rank_0] * len(losses)
         pairs = [*zip(losses, states, strict=True)]
-        with replaced(self, votes=[loss < max(best, default=math.inf) for loss, best in pairs]):
+        with shadowed(self, votes=[loss < max(best, default=math.inf) for loss, best in pairs]):
             is_saved = check()
         if is_saved:
             self._states[callback.state_key] = [

@@ -22,7 +22,7 @@ from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.monitors import Monitors, differing
 from elaswave.integrations.lightning.validation_round import Logged, RankResult, Validation
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.job import Job
 
 RECORDED_BYTES_MAX = 16 << 20
@@ -46,7 +46,7 @@ class ValidationByRanks:
         """Make the Trainer validate and test for each rank until the teardown, and its callbacks decide for all."""
         for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
             # Lightning leaves out the inference mode with gloo and with FSDP, and scripts rely on that.
-            until_teardown.enter_context(replaced(loop, run=partial(self._run, loop), inference_mode=False))
+            until_teardown.enter_context(shadowed(loop, run=partial(self._run, loop), inference_mode=False))
         self.monitors.install(trainer, until_teardown)
 
     @torch.no_grad()
@@ -62,7 +62,7 @@ class ValidationByRanks:
             loop._on_evaluation_model_eval()
             loop._on_evaluation_start()
             validation = Validation(loop)
-            with replaced(self, validation=validation):
+            with shadowed(self, validation=validation):
                 logged = _logged_outside(validation) if job is None else _logged_in_training(validation, job)
             update_role()
             self._show(loop, logged)

@@ -41,7 +41,7 @@ from elaswave.integrations.lightning.hook_checks import (
 )
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, update_role
 from elaswave.integrations.lightning.package import Closure, ClosureResult
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.steps.step import Step
 
@@ -94,9 +94,9 @@ class Slots:
     def install(self, until_teardown: ExitStack) -> None:
         """Let the iterations of the Trainer's loop compute whole slots until the teardown."""
         loop = self._epoch_loop
-        until_teardown.enter_context(replaced(loop, advance=partial(self._advance, loop.advance)))
+        until_teardown.enter_context(shadowed(loop, advance=partial(self._advance, loop.advance)))
         until_teardown.enter_context(
-            replaced(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot))
+            shadowed(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot))
         )
 
     def _advance(self, plain_advance: Callable[[Any], None], fetcher: Any) -> None:
@@ -186,7 +186,7 @@ class Slots:
 
     def _outside_of_hooks(self) -> AbstractContextManager[None]:
         """Return a context that hides the running hook's name, so that the job doesn't see it as a batch's change."""
-        return replaced(self._trainer.lightning_module, _current_fx_name=None)
+        return shadowed(self._trainer.lightning_module, _current_fx_name=None)
 
     def _batch_of_slot(self) -> Any:
         """Return the batch for the loop's next iteration; an already computed one if this worker has none there."""
@@ -205,9 +205,9 @@ class Slots:
         else:
             batch, transfer = self._next_batch, trainer.strategy.batch_to_device
         if transfer is _unchanged:
-            self._phase.enter_context(replaced(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
+            self._phase.enter_context(shadowed(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
         self._phase.enter_context(telling_of_gradient_reads(trainer.lightning_module, *TRANSFER))
-        self._phase.enter_context(replaced(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
+        self._phase.enter_context(shadowed(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
         return batch
 
     def _open_round(self, transfer: Callable[..., Any], batch: Any, **options: Any) -> Any:
@@ -288,7 +288,7 @@ class Slots:
         update_role()
         self._rows.end_batches()
         # Lightning weighs logged values by the size of its batch, and an epoch's last one may be smaller.
-        with replaced(self._epoch_loop._results, batch=self._first_batch, batch_size=None):
+        with shadowed(self._epoch_loop._results, batch=self._first_batch, batch_size=None):
             self._log.end_step(step, is_abandoned=self._runtime.step_is_abandoned)
         while self.after_batches:
             self.after_batches.pop(0)()
@@ -356,10 +356,10 @@ class Slots:
         progress = self._epoch_loop.batch_progress
         fetcher = self._trainer.fit_loop._data_fetcher
         with (
-            replaced(progress, is_last_batch=progress.is_last_batch),
-            replaced(progress.total, **vars(progress.total)),
-            replaced(progress.current, **vars(progress.current)),
-            replaced(fetcher, fetched=fetcher.fetched),
+            shadowed(progress, is_last_batch=progress.is_last_batch),
+            shadowed(progress.total, **vars(progress.total)),
+            shadowed(progress.current, **vars(progress.current)),
+            shadowed(fetcher, fetched=fetcher.fetched),
         ):
             yield
 

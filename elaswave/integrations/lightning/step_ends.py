@@ -19,7 +19,7 @@ from typing import Any
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
 from elaswave.integrations.lightning.package import callbacks
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 
 DECIDING_CALLBACKS = (callbacks.Checkpoint, callbacks.Timer, callbacks.SpikeDetection)  # they save, stop or communicate
 ONCE_A_STEP = "{} may save or stop, so it runs only for the last of the accumulated batches"
@@ -40,8 +40,8 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
     for callback in trainer.callbacks:
         if isinstance(callback, DECIDING_CALLBACKS):
             hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
-            until_teardown.enter_context(replaced(callback, on_train_batch_end=hook))
-    until_teardown.enter_context(replaced(loop, _should_check_val_fx=partial(_should_validate, loop)))
+            until_teardown.enter_context(shadowed(callback, on_train_batch_end=hook))
+    until_teardown.enter_context(shadowed(loop, _should_check_val_fx=partial(_should_validate, loop)))
 
 
 def _call_at_step_end(loop: Any, hook: Callable[..., None], *args: Any, **more: Any) -> None:

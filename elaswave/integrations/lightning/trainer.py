@@ -39,7 +39,7 @@ from elaswave.integrations.lightning.world import (
     run_reduction,
     seed_of_lightning,
 )
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.job import Job
 from elaswave.script.legacy import step_size
 
@@ -158,14 +158,14 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def setup_environment(self) -> None:
         """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""
         super().setup_environment()
-        self.__limits.enter_context(replaced(self.trainer._data_connector, prepare_data=partial(self.__prepare_data)))
+        self.__limits.enter_context(shadowed(self.trainer._data_connector, prepare_data=partial(self.__prepare_data)))
         self.__logs.install(self.__limits)
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
         if not self.__is_fitting:
             return
         epoch_loop = self.trainer.fit_loop.epoch_loop  # the job agrees on a stop itself
-        self.__limits.enter_context(replaced(epoch_loop, _broadcast_sigterm_tensor=partial(lambda: None)))
+        self.__limits.enter_context(shadowed(epoch_loop, _broadcast_sigterm_tensor=partial(lambda: None)))
         refuse_inelastic_options(self.trainer, self.lightning_module)
         self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches, launched.world)
         self.__owns_job |= self.job is None
@@ -225,7 +225,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
         with launched.prepare_once(everywhere=not is_per_node) as is_first:
             if is_first:
-                with replaced(data_connector, _InfiniteBarrier=nullcontext):
+                with shadowed(data_connector, _InfiniteBarrier=nullcontext):
                     type(connector).prepare_data(connector)
 
     def setup(self, trainer: Any) -> None:
@@ -393,7 +393,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             if self.slots is not None and "loops" in checkpoint:
                 self.slots.rewind(checkpoint["loops"]["fit_loop"])
             # Hyperparameters may lead to the Trainer, which holds the job. It is saved as None, as a module's is.
-            with replaced(self.trainer, __reduce_ex__=lambda _: (type(None), ())):
+            with shadowed(self.trainer, __reduce_ex__=lambda _: (type(None), ())):
                 self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
         self.__write_on_main(write)

@@ -32,7 +32,7 @@ from elaswave.integrations.lightning.hook_checks import is_of_lightning, write_m
 from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.package import _set_sampler_epoch
 from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.script.variables.undo import Undo
 from elaswave.state import state_copies, states
 
@@ -185,7 +185,7 @@ class Validation:
         connector = self._trainer._logger_connector
         rows = list[Any]()
         update_role()
-        with self._with_loaders_of(rank), self._keeping(rows), role.working_alone(), replaced(self, is_running=True):
+        with self._with_loaders_of(rank), self._keeping(rows), role.working_alone(), shadowed(self, is_running=True):
             outputs = type(loop).run(loop)
         metrics = connector._callback_metrics, connector._logged_metrics, connector._progress_bar_metrics
         return Logged(outputs, rows, *map(dict, metrics))
@@ -200,7 +200,7 @@ class Validation:
             _set_sampler_epoch(loader, self._trainer.fit_loop.epoch_progress.current.processed)
         skipped = dict.fromkeys(("setup_data", *AROUND_ROUND), partial(_skip))
         end_batch = partial(self._end_batch)
-        with replaced(loop, _combined_loader=combined, verbose=False, on_iteration_done=end_batch, **skipped):
+        with shadowed(loop, _combined_loader=combined, verbose=False, on_iteration_done=end_batch, **skipped):
             yield
 
     def _end_batch(self) -> None:
@@ -226,10 +226,10 @@ class Validation:
                 rows.append([state_copies.copy_state(metrics, torch.clone), step, index])
 
         with ExitStack() as stack:
-            stack.enter_context(replaced(self._trainer._logger_connector, log_metrics=partial(keep)))
-            stack.enter_context(replaced(self.module, log=partial(type(self.module).log, self.module)))
+            stack.enter_context(shadowed(self._trainer._logger_connector, log_metrics=partial(keep)))
+            stack.enter_context(shadowed(self.module, log=partial(type(self.module).log, self.module)))
             for index, logger in enumerate(loggers):
-                stack.enter_context(replaced(logger, log_metrics=partial(keep_for, index, logger.log_metrics)))
+                stack.enter_context(shadowed(logger, log_metrics=partial(keep_for, index, logger.log_metrics)))
             yield
 
 

@@ -45,7 +45,7 @@ def in_place_of(owner: Any, name: str, function: Callable[..., Any]) -> Any:
 
 
 @contextmanager
-def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+def shadowed(owner: Any, **attributes: Any) -> Iterator[None]:
     """Give an object these attributes in this context, and restore its own afterwards.
 
     Give a method as a `partial`, so that the object can still be pickled and copied; see `in_place_of`.

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.integrations.interface import checkpointing, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.runtime import ShardedRuntime
-from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.attributes import overrides, shadowed
 from elaswave.integrations.trainer.checkpoint_shards import mark_as_being_written, writing_own_files
 from elaswave.integrations.trainer.fsdp_state import without_fsdp
 from elaswave.integrations.trainer.progress import Progress
@@ -101,7 +101,7 @@ class Checkpoints:
 
         def save_checkpoint() -> dict[str, Any]:
             self.update_role()
-            with replaced(self.trainer, save_model=lambda *_, **__: None) if has_model else nullcontext():
+            with shadowed(self.trainer, save_model=lambda *_, **__: None) if has_model else nullcontext():
                 self._write_checkpoint(model, trial)
             return {name: getattr(self.trainer.state, name) for name in SET_BY_SAVING}
 

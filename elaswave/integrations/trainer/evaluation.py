@@ -26,7 +26,7 @@ from elaswave.integrations.interface import catching_up, launched
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
-from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.integrations.trainer.attributes import mark_attributes, shadowed
 from elaswave.integrations.trainer.evaluation_data import RoundLoader
 from elaswave.integrations.trainer.generation import unsharded_weights
 from elaswave.integrations.trainer.loaders import EvaluationLoader
@@ -171,10 +171,10 @@ class _Evaluation:
         if trainer.compute_metrics is not None:
             replacements["compute_metrics"] = self._with_ranks(trainer.compute_metrics)
         handler = trainer.callback_handler
-        callbacks = replaced(handler, on_prediction_step=self._with_ranks(handler.on_prediction_step))
+        callbacks = shadowed(handler, on_prediction_step=self._with_ranks(handler.on_prediction_step))
         shared = self._rounds.shared_outside(data=self.loader.identity)
         try:
-            with shared, replaced(trainer, **replacements), callbacks, world.alone():
+            with shared, shadowed(trainer, **replacements), callbacks, world.alone():
                 return plain_loop(self.loader)
         except BaseException:
             undo()
@@ -213,7 +213,7 @@ class _Evaluation:
 
         A `compute_metrics` that counts round by round must get no part of an evaluation that is repeated.
         """
-        with replaced(self, loader=copy.copy(self.loader)):
+        with shadowed(self, loader=copy.copy(self.loader)):
             self._computed.extend(self._compute_round() for _ in self.loader)
 
     def _gathered(self, parts: Sequence[Any]) -> Any:
@@ -249,7 +249,7 @@ class _Evaluation:
             with (
                 suppress(StepAbandoned),  # the job notices the failure after the batch
                 self._weights(),
-                replaced(trainer, _get_num_items_in_batch=count_items),
+                shadowed(trainer, _get_num_items_in_batch=count_items),
                 world.alone() if self._combine else nullcontext(),
             ):
                 return *fetch(self._predict_batch(rank)), dict(lists)

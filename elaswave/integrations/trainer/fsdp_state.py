@@ -15,7 +15,7 @@ from typing import Any
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.fsdp_plugin import ShownPlugin, without_plugin
 from elaswave.integrations.sharding.request import Sharding
-from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.attributes import overrides, shadowed
 
 OFF_UNTIL_TRAINING = "{name} says that FSDP is off until train(), as its constructor might shard models by itself"
 ALWAYS_OFF = "{name} says that FSDP is off, as it generates with the full weights"
@@ -50,7 +50,7 @@ class FsdpState:
 @contextmanager
 def without_fsdp(trainer: Any) -> Iterator[None]:
     """Let the Trainer read and write the files of an unsharded model in this context; see `ShardedFiles`."""
-    with without_plugin(), replaced(trainer, is_fsdp_enabled=False):
+    with without_plugin(), shadowed(trainer, is_fsdp_enabled=False):
         yield
 
 
@@ -59,6 +59,6 @@ def as_sharded(trainer: Any) -> Iterator[None]:
     """Keep the model, its `generate` and its optimizer as `shard_models` has left them, while the Trainer prepares."""
     model = trainer.model
     generation = {"generate": model.generate} if trainer.is_fsdp_enabled and hasattr(model, "generate") else {}
-    with replaced(trainer, create_optimizer=lambda *_: trainer.optimizer), replaced(model, **generation):
+    with shadowed(trainer, create_optimizer=lambda *_: trainer.optimizer), shadowed(model, **generation):
         yield
     trainer.model = trainer.callback_handler.model = model

@@ -20,7 +20,7 @@ from elaswave.integrations.interface import data_parallel, divided_work, launche
 from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
 from elaswave.integrations.interface.places import Place
-from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.integrations.trainer.attributes import mark_attributes, shadowed
 from elaswave.script.assigned import assigned
 from elaswave.script.data.batch_size import batch_size_of, with_batch_size
 
@@ -116,7 +116,7 @@ class Preparation:
     @contextmanager
     def for_training(self) -> Iterator[None]:
         """Prepare the loaders of an unedited script for their rank in this context."""
-        with replaced(self, is_for_rank=bool(launched.unedited_script) and self._group_size == 1):
+        with shadowed(self, is_for_rank=bool(launched.unedited_script) and self._group_size == 1):
             yield
 
     @contextmanager
@@ -126,7 +126,7 @@ class Preparation:
             yield
             return
         has_ranks = bool(launched.unedited_script) and self._group_size == 1 and world.size > 1
-        with replaced(self, is_for_evaluation=has_ranks and not is_training), world.alone():
+        with shadowed(self, is_for_evaluation=has_ranks and not is_training), world.alone():
             yield
 
     def __call__(self, loader: Any, *args: Any, **more: Any) -> Any:
@@ -139,7 +139,7 @@ class Preparation:
             with world.alone(False), data_parallel.keeping_order(loader):
                 own = _as(EvaluationLoader, self._prepare(loader, *args, **more))
         divided = self._with_batches_of_ranks(loader)
-        with world.alone(), replaced(self._config, dispatch_batches=False, split_batches=False):
+        with world.alone(), shadowed(self._config, dispatch_batches=False, split_batches=False):
             whole = _as(WholeLoader, self._prepare(divided, *args, **more))
         if own is None:
             return whole

@@ -8,7 +8,7 @@ from torch.utils.data import IterableDataset
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.request import DISPATCHED, FP16_REFUSAL, Sharding
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.integrations.trainer.progress import other_modules
 
 NOT_ELASTIC = "is not elastic with tensor or context parallelism"
@@ -29,7 +29,7 @@ def create_accelerator(trainer: Any, asked: Sharding | None, create: Callable[[]
     sharding = tensor_parallel.sharding_for(trainer.model, asked)
     assert sharding is not None
     assert sharding.groups is not None
-    with replaced(trainer.model, _tp_size=None) if is_divided else nullcontext():
+    with shadowed(trainer.model, _tp_size=None) if is_divided else nullcontext():
         create()
     parallelism.show_config(trainer.accelerator, sharding.groups)
     return sharding

@@ -19,7 +19,7 @@ from elaswave.base.device_copies import copy_to_device, fetch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
-from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.integrations.trainer.attributes import mark_attributes, shadowed
 from elaswave.integrations.trainer.generation import without_generation
 from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, check_same_number
 from elaswave.job import Job
@@ -94,7 +94,7 @@ class SampledSteps(TrainerSteps):
         turn, rank = divmod(self._runtime.batch_in_step, self.ranks)
         edits, items, attributes = self._by_rank[rank]
         items, attributes = copy_to_device([items, attributes], self._trainer.args.device)
-        with replaced(self._trainer, **({} if rank == self._own_rank else attributes)):
+        with shadowed(self._trainer, **({} if rank == self._own_rank else attributes)):
             yield _edited(inputs, *copy.deepcopy(edits[turn])), items
 
 
@@ -153,7 +153,7 @@ class _Sampling:
                 filler = {**filler, **{key: torch.full_like(filler[key], IGNORED) for key in labelled}}
             return count([*others, filler], *rest, **more)
 
-        return replaced(self.trainer, **({"_get_num_items_in_batch": count_others} if has_filler else {}))
+        return shadowed(self.trainer, **({"_get_num_items_in_batch": count_others} if has_filler else {}))
 
 
 def _version_of(value: Any) -> Any:

@@ -18,7 +18,7 @@ from elaswave.integrations.interface.gradient_reads import watching_gradient_rea
 from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
-from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.attributes import overrides, shadowed
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job
 from elaswave.script.loop.steps.step import Step
@@ -54,7 +54,7 @@ def leave_if_abandoned(job: Job) -> None:
 def without_gather_of_loss() -> AbstractContextManager[None]:
     """Return a context in which the Trainer logs this worker's sum of losses, which has those of all ranks."""
     LOGGED_LOSS.check()
-    return replaced(transformers.trainer, nested_gather=lambda loss, *_: loss)
+    return shadowed(transformers.trainer, nested_gather=lambda loss, *_: loss)
 
 
 def has_hook(trainer: Any, name: str) -> bool:
@@ -178,7 +178,7 @@ class TrainerSteps:
         if not self._counts_tokens_ahead:
             return 0
         state = self._trainer.state
-        with world.alone(), replaced(state, num_input_tokens_seen=0):
+        with world.alone(), shadowed(state, num_input_tokens_seen=0):
             self._trainer._track_num_input_tokens(inputs)
             return state.num_input_tokens_seen
 
@@ -212,7 +212,7 @@ class TrainerSteps:
                 raise _CutShort
             plain_backward(loss * 0 if runtime.is_in_filler else loss, **options)
 
-        with suppress(_CutShort), replaced(accelerator, backward=backward):
+        with suppress(_CutShort), shadowed(accelerator, backward=backward):
             yield
 
     def substeps_in(self, step: Step) -> int:

@@ -32,7 +32,7 @@ from elaswave.integrations.interface import checkpointing, outside_servers
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.trainer import sampling
-from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.attributes import overrides, shadowed
 from elaswave.integrations.trainer.generation import unsharded_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
 from elaswave.integrations.trainer.model_parallel import NOT_ELASTIC
@@ -171,7 +171,7 @@ class Rollouts(TrainerSteps):
         if self.ranks > 1:
             role.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
         serving = nullcontext() if self._servers is None else self._servers.serving(self._job)
-        with serving, replaced(self._trainer, **self._replacement_methods()):
+        with serving, shadowed(self._trainer, **self._replacement_methods()):
             yield
 
     def _replacement_methods(self) -> dict[str, Any]:
@@ -324,7 +324,7 @@ class ScoredRollouts(Rollouts):
             args.gradient_accumulation_steps = schedule.repeats
             args.per_device_train_batch_size = args.generation_batch_size // schedule.repeats
             size //= schedule.repeats
-        with replaced(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size), world.alone():
+        with shadowed(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size), world.alone():
             return trainer.get_train_dataloader()
 
     def _end_step(self, step: Step) -> float:

@@ -16,7 +16,7 @@ from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type
 from elaswave.script.variables.kinds import FRAMEWORKS, INERT, TRANSPARENT, has_native_state, is_named_in
-from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SYSTEM_RESOURCES, length_of
+from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SYSTEM_RESOURCES, container_length
 from elaswave.state.states import IMMUTABLE_TYPES
 
 OBJECTS_MAX = 256  # inner objects and containers; more would slow down every step
@@ -114,7 +114,7 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
     is_large = False
     while waiting:
         holder = waiting.popleft()
-        is_large |= issubclass(type(holder), dict | set) and length_of(holder) > KEYS_MAX
+        is_large |= issubclass(type(holder), dict | set) and container_length(holder) > KEYS_MAX
         for part in _parts_of(holder):
             role = role_of(type(part))
             if role is Role.OTHER or id(part) in seen or id(part) in kept:
@@ -133,7 +133,7 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
 
 def _parts_of(holder: Any) -> list[Any]:
     """Return an object's attribute values, and its entries if it is a short container."""
-    entries = objects.entries_of(holder) if 0 < length_of(holder) <= LONG_CONTAINER else None
+    entries = objects.entries_of(holder) if 0 < container_length(holder) <= LONG_CONTAINER else None
     return [*objects.attributes_of(holder).values(), *(entries.values() if type(entries) is dict else entries or ())]
 
 
@@ -159,7 +159,7 @@ def _marks_of(thing: Any) -> dict[str, Any]:
         if type(part) in objects.SIMPLE_TYPES:
             marks[name] = part
         elif issubclass(type(part), CONTAINERS):
-            marks[name] = id(part), max(length_of(part), LONG_CONTAINER if issubclass(type(part), dict) else 0)
+            marks[name] = id(part), max(container_length(part), LONG_CONTAINER if issubclass(type(part), dict) else 0)
         else:
             marks[name] = id(part)
     return marks

@@ -124,7 +124,7 @@ def base_of(kind: type) -> type | None:
     return next((base for base in CONTAINERS if issubclass(kind, base)), None)
 
 
-def length_of(thing: Any) -> int:
+def container_length(thing: Any) -> int:
     """Return the length of a container, without running code of a derived class; 0 for other objects."""
     base: Any = base_of(type(thing))
     return base.__len__(thing) if base else 0

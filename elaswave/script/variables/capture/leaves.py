@@ -24,7 +24,7 @@ from elaswave.script.variables.capture.records import (
     texts_of,
 )
 from elaswave.script.variables.library_objects import Outline
-from elaswave.script.variables.objects import length_of
+from elaswave.script.variables.objects import container_length
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng_resharding
 from elaswave.state.states import is_immutable
@@ -343,7 +343,7 @@ class Members(Node):
         if self.is_given_up:
             return
         is_due = scan.number % (1 + len(self.members) // MEMBERS_PER_SCAN) == 0 or not scan.is_limited
-        if length_of(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
+        if container_length(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
             self.is_lasting = True
             self._report(thing, scan)
 
@@ -355,7 +355,7 @@ class Members(Node):
 
         A set that is too large or holds objects isn't copied.
         """
-        if length_of(thing) > MEMBERS_MAX:
+        if container_length(thing) > MEMBERS_MAX:
             self.members = set()
             self.is_lasting |= self.has_outlasted_step(scan)
             (self.give_up if self.is_lasting else self.leave_out)(scan)
