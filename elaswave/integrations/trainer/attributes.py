@@ -46,8 +46,9 @@ def in_place_of(owner: Any, name: str, function: Callable[..., Any]) -> Any:
 
 @contextmanager
 def shadowed(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Give an object these attributes in this context, and restore its own afterwards.
+    """Put these attributes into an object's own dict in this context, and restore its entries afterwards.
 
+    They shadow the methods of its class. Unlike with `assigned`, they need not exist, and no `__setattr__` sees them.
     Give a method as a `partial`, so that the object can still be pickled and copied; see `in_place_of`.
     """
     before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
