@@ -19,8 +19,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import launched
-from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, launched
 from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
@@ -33,7 +32,7 @@ from elaswave.integrations.lightning.slots import Slots
 from elaswave.integrations.lightning.step_ends import keep_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker.arrival import has_one_node
 from elaswave.script.legacy.corrections import SANITY_KEY
 from elaswave.script.variables.undo import Undo
@@ -81,10 +80,6 @@ class Fit:
     def _trainer(self) -> Any:
         return self._strategy.trainer
 
-    @property
-    def _runtime(self) -> Runtime:
-        return self._strategy.runtime
-
     def keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
         """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
 
@@ -99,7 +94,7 @@ class Fit:
         workers = self._strategy.workers
         size.resume(position, kept, workers=workers, accumulation=accumulation, workers_now=workers)
         if size.accumulation != self._trainer.accumulate_grad_batches:
-            self._until_teardown.enter_context(replaced(self._trainer, accumulate_grad_batches=size.accumulation))
+            self._until_teardown.enter_context(shadowed(self._trainer, accumulate_grad_batches=size.accumulation))
 
     def prepare_loading(self, *, has_ranks: bool) -> None:
         """Load data as in a new run, where it sees the rank if `has_ranks`.
@@ -110,13 +105,15 @@ class Fit:
         self._strategy.loader_hook = self._hook if has_ranks else None
         source = self._trainer.fit_loop._data_source
         make_loader = partial(self._hook.call_of_framework, source.dataloader)
-        self._until_teardown.enter_context(replaced(source, dataloader=make_loader))
+        self._until_teardown.enter_context(shadowed(source, dataloader=make_loader))
 
     def resume_loading(self, position: Any, *, has_ranks: bool) -> None:
         """Load data as the run did that is resumed at `position`, and replace a loader that was made otherwise."""
         strategy = self._strategy
         was_by_rank = strategy.loader_hook is not None
-        is_by_rank = has_ranks and self._runtime.may_load_by_rank(position, [self._trainer.lightning_module])
+        is_by_rank = has_ranks and checkpointing.may_load_by_rank(
+            strategy.job, position, [self._trainer.lightning_module]
+        )
         strategy.loader_hook = self._hook if is_by_rank else None
         has_other_steps = strategy.workers != launched.initial_workers() or strategy.step_size.may_differ
         loop = self._trainer.fit_loop
@@ -127,7 +124,7 @@ class Fit:
         with self._hook.drawing_again():
             loop.setup_data()
         if (steps := self._trainer.estimated_stepping_batches) != estimated:
-            launched.world.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
+            launched.role.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
 
     def begin(self, rows: DirectRows) -> None:
         """Let the fit loop enter the job when it sets up its data, or enter at once if the sanity check needs that."""
@@ -139,13 +136,16 @@ class Fit:
             self._before_fit_loop(partial(self._enter_job, rows))
             if checks and launched.unedited_script:
                 self._strategy.job.keep(trainer.lightning_module)
-                self._before_fit_loop(self._runtime.capture_before_loop())
+                self._before_fit_loop(catching_up.capture_before_loop(self._strategy.job))
             return
         is_ahead = fit._combined_loader is None
         self._enter_job(rows)
         # A new worker would do that check alone, and a resumed run's variables have counted it already.
-        if not self._runtime.has_begun_with_all and (self._strategy.is_sharded or not self._runtime.is_catching_up):
-            self._until_teardown.enter_context(replaced(trainer, num_sanity_val_steps=0))
+        job = self._strategy.job
+        if not catching_up.has_begun_with_all(job) and (
+            self._strategy.is_sharded or not catching_up.is_catching_up(job)
+        ):
+            self._until_teardown.enter_context(shadowed(trainer, num_sanity_val_steps=0))
         elif is_ahead and checks and self._loader is not None:
             self._before_fit_loop(partial(self._tell_of_order, Undo({"data": self._loader.loader.dataset}, set())))
 
@@ -154,7 +154,7 @@ class Fit:
         module = self._trainer.lightning_module
         if self._strategy.is_sharded or any(map(is_sharded, module.parameters())) or launched.world.job_in_training:
             return False
-        saved = self._runtime.marks_of_run(None, [module])
+        saved = checkpointing.marks_of_run(self._strategy.job, None, [module])
         return has_one_node() or self._reloads if saved is None else SANITY_KEY in saved
 
     def _before_fit_loop(self, action: Callable[[], None]) -> None:
@@ -165,12 +165,12 @@ class Fit:
             action()
             plain_run()
 
-        self._until_teardown.enter_context(replaced(fit, run=partial(run, fit.run)))
+        self._until_teardown.enter_context(shadowed(fit, run=partial(run, fit.run)))
 
     def _tell_of_order(self, data_before: Undo) -> None:
         """Warn if the training data may lack what the sanity check has changed."""
         if self._trainer.fit_loop._data_source.is_module() or any(data_before.changed_parts()):
-            launched.world.tell(AHEAD_OF_CHECK)
+            launched.role.tell(AHEAD_OF_CHECK)
 
     def _enter_job(self, rows: DirectRows) -> None:
         """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
@@ -191,9 +191,9 @@ class Fit:
         loader = self._training_loader()
         for callback in trainer.checkpoint_callbacks:
             if folder := getattr(callback, "dirpath", None):
-                self._runtime.own_folder(folder, getattr(callback, "filename", None) or "")
+                checkpointing.own_folder(job, folder, getattr(callback, "filename", None) or "")
         job.keep(module)
-        has_shards = self._runtime.choose_engine(module)
+        has_shards = framework_loop.choose_engine(job, module)
         if self._reloads and (has_shards or loader.epoch.is_stream):
             reason = "is elastic only for an unsharded model and data with a length"
             remedy = "change one loader's data set instead"
@@ -204,15 +204,15 @@ class Fit:
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         scaler = getattr(strategy.precision_plugin, "scaler", None)
         job.keep(*strategy.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        self._runtime.vouch_for(progress)
-        step_log = StepLog(module, strategy.workers, self._runtime.note_metric_object)
-        self._runtime.follow_monitors(steering_metrics(trainer))
+        framework_loop.vouch_for(job, progress)
+        step_log = StepLog(module, strategy.workers, partial(framework_loop.note_metric_object, job))
+        framework_loop.follow_monitors(job, steering_metrics(trainer))
         module.log = in_place_of(module, "log", step_log.log)
-        strategy.slots = Slots(trainer, self._runtime, strategy.workers, step_log, rows)
+        strategy.slots = Slots(trainer, strategy.runtime, strategy.workers, step_log, rows)
         progress.rewind = strategy.slots.rewind
         strategy.slots.install(self._until_teardown)
         keep_steps_whole(trainer, self._until_teardown)
-        self._runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
+        framework_loop.trackers(job).find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
         if not self._reloads:
             epoch = self._resume(saved[0], loader.loader) if saved else None
@@ -245,7 +245,8 @@ class Fit:
         )
         kind = loader.epoch.loop_kind(self._strategy.workers, loads_by_rank=self._strategy.loader_hook is not None)
         reads_gradients = bool(hooks_of_script(trainer, *BEFORE_UPDATE))
-        self._runtime.follow_framework(
+        framework_loop.follow_framework(
+            self._strategy.job,
             replace(kind, reads_gradients=reads_gradients, follows_sanity_check=self._follows_sanity_check),
             loader.epoch.corrections(self._strategy.step_size.changes),
             after_handover=self._after_handover,
@@ -280,7 +281,7 @@ class Fit:
         update_role()
 
     def _resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
-        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `Runtime.resume`.
+        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `checkpointing.resume`.
 
         `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
         """
@@ -304,4 +305,4 @@ class Fit:
             convert_steps_to_batches(self._trainer)
             # That release didn't divide its losses by the accumulation.
             exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]
-        return self._runtime.resume(loader, position, exponents)
+        return checkpointing.resume(self._strategy.job, loader, position, exponents)

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import framework_loop, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.reductions import reduction_of
 from elaswave.integrations.interface.world import Place
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.assigned import assigned
@@ -39,7 +39,7 @@ LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightnin
 
 def update_role() -> bool:
     """Tell Lightning the rank, and return whether this is the main worker. It is not while it acts as another rank."""
-    is_main = role.is_main() and world.imitated_rank == 0
+    is_main = role.is_main() and (world.imitated is None or world.imitated.rank == 0)
     vars(rank_zero_only)["rank"] = 0 if is_main else world.rank or 1
     return is_main
 
@@ -107,7 +107,7 @@ class TrainerLogs:
         update_role()
         loggers = self._strategy.trainer.loggers
         share_log_folders(loggers, is_main=False)
-        take_over_logs(loggers, self._strategy.runtime.trackers.run_ids)
+        take_over_logs(loggers, framework_loop.trackers(self._strategy.job).run_ids)
         self.rows.log_kept()
 
     def _is_step_unlogged(self) -> bool:
@@ -151,7 +151,7 @@ class DirectRows:
     def install(self, until_teardown: ExitStack) -> None:
         """Route each logger's `log_metrics` through `_log` until the teardown."""
         for logger in self._trainer.loggers:
-            until_teardown.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
+            until_teardown.enter_context(shadowed(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
 
     def awaited(self) -> AbstractContextManager[None]:
         """Keep no copy of rows in this context: the next main worker waits for them, and logs them if it must."""
@@ -222,7 +222,7 @@ def logged_names(trainer: Any) -> dict[str, Any]:
     """Return the names of the metrics that `self.log` has created in training and validation.
 
     A metric is created when it is first logged, and is in no checkpoint of the Trainer. So a new worker gets it only by
-    replaying steps; see `structure` of `Runtime.follow_framework`.
+    replaying steps; see `structure` of `framework_loop.follow_framework`.
     """
     loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
     return {"the metrics of self.log": [[*loop._results] for loop in loops]}
@@ -280,7 +280,7 @@ class StepLog:
                 self._step.collect(self._extremes)
             return
         if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
-            value = world.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
+            value = world.collectives.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
         type(module).log(module, name, value, **options)
 
     def show_batch(self) -> None:

@@ -15,13 +15,14 @@ from typing import Any
 
 import torch
 
+from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.monitors import Monitors, differing
 from elaswave.integrations.lightning.validation_round import Logged, RankResult, Validation
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.job import Job
 
 RECORDED_BYTES_MAX = 16 << 20
@@ -45,7 +46,7 @@ class ValidationByRanks:
         """Make the Trainer validate and test for each rank until the teardown, and its callbacks decide for all."""
         for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
             # Lightning leaves out the inference mode with gloo and with FSDP, and scripts rely on that.
-            until_teardown.enter_context(replaced(loop, run=partial(self._run, loop), inference_mode=False))
+            until_teardown.enter_context(shadowed(loop, run=partial(self._run, loop), inference_mode=False))
         self.monitors.install(trainer, until_teardown)
 
     @torch.no_grad()
@@ -57,11 +58,11 @@ class ValidationByRanks:
         trainer = loop.trainer
         job = world.job_in_training
         is_of_first_workers = job is not None and self._is_sharded and trainer.sanity_checking
-        with Runtime(job).unrecorded() if job and is_of_first_workers else nullcontext():
+        with catching_up.unrecorded(job) if job and is_of_first_workers else nullcontext():
             loop._on_evaluation_model_eval()
             loop._on_evaluation_start()
             validation = Validation(loop)
-            with replaced(self, validation=validation):
+            with shadowed(self, validation=validation):
                 logged = _logged_outside(validation) if job is None else _logged_in_training(validation, job)
             update_role()
             self._show(loop, logged)
@@ -95,19 +96,20 @@ def _logged_outside(validation: Validation) -> Logged:
 
 def _logged_in_training(validation: Validation, job: Job) -> Logged:
     """Run a validation within a training, and return what it has logged. A replay takes that from the journal."""
-    runtime = Runtime(job)
     if validation.is_sanity_check:
-        with runtime.unrecorded():
-            if runtime.is_catching_up and not role.is_successor:
+        with catching_up.unrecorded(job):
+            if catching_up.is_catching_up(job) and not role.is_successor:
                 return validation.stand_in()
-            return _compute(validation, Rounds(job if runtime.has_begun_with_all else None))
-    if runtime.has_caught_up():
-        rounds_of = partial(Rounds, job if runtime.is_between_batches else None)
-        return Logged(*runtime.evaluate_once(lambda: [*_compute(validation, rounds_of())], RECORDED_BYTES_MAX) or ())
+            return _compute(validation, Rounds(job if catching_up.has_begun_with_all(job) else None))
+    if catching_up.has_caught_up(job):
+        rounds_of = partial(Rounds, job if Runtime(job).is_between_batches else None)
+        recorded = catching_up.evaluate_once(job, lambda: [*_compute(validation, rounds_of())], RECORDED_BYTES_MAX)
+        return Logged(*recorded or ())
     validation.meet_successor()
-    with runtime.unrecorded():  # later lines may need the script's variables, and the main worker's hooks true values
+    # Later lines may need the script's variables, and the main worker's hooks need true values.
+    with catching_up.unrecorded(job):
         own = _compute(validation, Rounds(None)) if role.is_main() else validation.stand_in()
-    recorded = runtime.evaluate_once(lambda: [*own], RECORDED_BYTES_MAX)
+    recorded = catching_up.evaluate_once(job, lambda: [*own], RECORDED_BYTES_MAX)
     return Logged(*recorded) if recorded else own
 
 

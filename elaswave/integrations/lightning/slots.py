@@ -25,8 +25,8 @@ import torch
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import data_parallel
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface import catching_up, data_parallel
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import (
     AROUND_BACKWARD,
@@ -41,7 +41,7 @@ from elaswave.integrations.lightning.hook_checks import (
 )
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, update_role
 from elaswave.integrations.lightning.package import Closure, ClosureResult
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.steps.step import Step
 
@@ -86,7 +86,7 @@ class Slots:
         self._has_batch_hooks = bool(self._hooks & {BATCH_START, BATCH_END})
         self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks behind the update
         if BATCH_END in self._hooks:
-            runtime.hold("training_step's outputs", self._outputs)
+            catching_up.hold(self._runtime.job, "training_step's outputs", self._outputs)
         self._is_only_for_hooks = False  # the slot has this rank's batch, but another one is computed first
         self._has_zeroed = False  # Lightning has counted a call of `zero_grad` in this pass
         self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
@@ -94,9 +94,9 @@ class Slots:
     def install(self, until_teardown: ExitStack) -> None:
         """Let the iterations of the Trainer's loop compute whole slots until the teardown."""
         loop = self._epoch_loop
-        until_teardown.enter_context(replaced(loop, advance=partial(self._advance, loop.advance)))
+        until_teardown.enter_context(shadowed(loop, advance=partial(self._advance, loop.advance)))
         until_teardown.enter_context(
-            replaced(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot))
+            shadowed(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot))
         )
 
     def _advance(self, plain_advance: Callable[[Any], None], fetcher: Any) -> None:
@@ -112,7 +112,7 @@ class Slots:
                 raise
         self._should_stop = self._has_further_slot and trainer.should_stop and trainer.fit_loop._can_stop_early
         if self._should_stop:
-            world.tell(STOPS_LATER)
+            role.tell(STOPS_LATER)
             trainer.should_stop = False
 
     @property
@@ -186,7 +186,7 @@ class Slots:
 
     def _outside_of_hooks(self) -> AbstractContextManager[None]:
         """Return a context that hides the running hook's name, so that the job doesn't see it as a batch's change."""
-        return replaced(self._trainer.lightning_module, _current_fx_name=None)
+        return shadowed(self._trainer.lightning_module, _current_fx_name=None)
 
     def _batch_of_slot(self) -> Any:
         """Return the batch for the loop's next iteration; an already computed one if this worker has none there."""
@@ -205,9 +205,9 @@ class Slots:
         else:
             batch, transfer = self._next_batch, trainer.strategy.batch_to_device
         if transfer is _unchanged:
-            self._phase.enter_context(replaced(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
+            self._phase.enter_context(shadowed(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
         self._phase.enter_context(telling_of_gradient_reads(trainer.lightning_module, *TRANSFER))
-        self._phase.enter_context(replaced(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
+        self._phase.enter_context(shadowed(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
         return batch
 
     def _open_round(self, transfer: Callable[..., Any], batch: Any, **options: Any) -> Any:
@@ -232,7 +232,7 @@ class Slots:
 
     def _watch_module(self) -> None:
         """Report a difference if the hooks that follow change the module's weights or buffers."""
-        if self._ranks > 1 and not self._runtime.is_catching_up:
+        if self._ranks > 1 and not catching_up.is_catching_up(self._runtime.job):
             is_due = self.step.number.bit_count() == 1  # only at powers of two, as it waits for the device
             self._phase.enter_context(watching_module(self._trainer.lightning_module, compares_values=is_due))
 
@@ -288,7 +288,7 @@ class Slots:
         update_role()
         self._rows.end_batches()
         # Lightning weighs logged values by the size of its batch, and an epoch's last one may be smaller.
-        with replaced(self._epoch_loop._results, batch=self._first_batch, batch_size=None):
+        with shadowed(self._epoch_loop._results, batch=self._first_batch, batch_size=None):
             self._log.end_step(step, is_abandoned=self._runtime.step_is_abandoned)
         while self.after_batches:
             self.after_batches.pop(0)()
@@ -318,7 +318,7 @@ class Slots:
         loop = self._epoch_loop
         optimization = loop.automatic_optimization
         self._next_batch = NO_BATCH
-        world.begin_batch()
+        evaluations.begin_batch()
         self._log.begin_batch(self.step)
         with self._counters_moved(self._distance):
             kwargs = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
@@ -356,10 +356,10 @@ class Slots:
         progress = self._epoch_loop.batch_progress
         fetcher = self._trainer.fit_loop._data_fetcher
         with (
-            replaced(progress, is_last_batch=progress.is_last_batch),
-            replaced(progress.total, **vars(progress.total)),
-            replaced(progress.current, **vars(progress.current)),
-            replaced(fetcher, fetched=fetcher.fetched),
+            shadowed(progress, is_last_batch=progress.is_last_batch),
+            shadowed(progress.total, **vars(progress.total)),
+            shadowed(progress.current, **vars(progress.current)),
+            shadowed(fetcher, fetched=fetcher.fetched),
         ):
             yield
 

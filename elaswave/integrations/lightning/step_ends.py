@@ -16,10 +16,10 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
 from elaswave.integrations.lightning.package import callbacks
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import shadowed
 
 DECIDING_CALLBACKS = (callbacks.Checkpoint, callbacks.Timer, callbacks.SpikeDetection)  # they save, stop or communicate
 ONCE_A_STEP = "{} may save or stop, so it runs only for the last of the accumulated batches"
@@ -36,12 +36,12 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
         return
     for owner, name in hooks_of_script(trainer, BATCH_END):
         if isinstance(owner, DECIDING_CALLBACKS):
-            world.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
+            role.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
     for callback in trainer.callbacks:
         if isinstance(callback, DECIDING_CALLBACKS):
             hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
-            until_teardown.enter_context(replaced(callback, on_train_batch_end=hook))
-    until_teardown.enter_context(replaced(loop, _should_check_val_fx=partial(_should_validate, loop)))
+            until_teardown.enter_context(shadowed(callback, on_train_batch_end=hook))
+    until_teardown.enter_context(shadowed(loop, _should_check_val_fx=partial(_should_validate, loop)))
 
 
 def _call_at_step_end(loop: Any, hook: Callable[..., None], *args: Any, **more: Any) -> None:
@@ -62,5 +62,5 @@ def _should_validate(loop: Any, data_fetcher: Any) -> bool:
     # True if an interval has ended at one of this step's batches.
     is_overdue = (index + 1) % trainer.val_check_batch <= loop.batch_idx % trainer.accumulate_grad_batches
     if is_overdue:
-        world.tell(VALIDATES_LATER.format(trainer.val_check_batch))
+        role.tell(VALIDATES_LATER.format(trainer.val_check_batch))
     return is_overdue

@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.interface import launched
+from elaswave.integrations.interface import checkpointing, framework_loop, launched
 from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
@@ -40,7 +40,7 @@ from elaswave.integrations.lightning.world import (
     run_reduction,
     seed_of_lightning,
 )
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.job import Job
 
 LIGHTNING_LOOPS = Patch(
@@ -158,14 +158,14 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def setup_environment(self) -> None:
         """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""
         super().setup_environment()
-        self.__limits.enter_context(replaced(self.trainer._data_connector, prepare_data=partial(self.__prepare_data)))
+        self.__limits.enter_context(shadowed(self.trainer._data_connector, prepare_data=partial(self.__prepare_data)))
         self.__logs.install(self.__limits)
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
         if not self.__is_fitting:
             return
         epoch_loop = self.trainer.fit_loop.epoch_loop  # the job agrees on a stop itself
-        self.__limits.enter_context(replaced(epoch_loop, _broadcast_sigterm_tensor=partial(lambda: None)))
+        self.__limits.enter_context(shadowed(epoch_loop, _broadcast_sigterm_tensor=partial(lambda: None)))
         refuse_inelastic_options(self.trainer, self.lightning_module)
         self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches, launched.world)
         self.__owns_job |= self.job is None
@@ -225,7 +225,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
         with launched.prepare_once(everywhere=not is_per_node) as is_first:
             if is_first:
-                with replaced(data_connector, _InfiniteBarrier=nullcontext):
+                with shadowed(data_connector, _InfiniteBarrier=nullcontext):
                     type(connector).prepare_data(connector)
 
     def setup(self, trainer: Any) -> None:
@@ -241,7 +241,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
                 launched.show_size(self.workers)
                 self.__fit.keep_step_size(saved, checkpoint)
             if runs := saved.get("trackers"):
-                self.runtime.trackers.resume(runs, logs=role.is_main())
+                framework_loop.trackers(self.job).resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
         if self.__is_fitting:
             position = next((state.get("position") or {} for state in states if "workers" in state), None)
@@ -279,7 +279,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         if self.job is not None and not self.__is_fitting:
-            self.runtime.keep_trained_weights()
+            checkpointing.keep_trained_weights(self.job)
         super().load_model_state_dict(checkpoint, strict)
 
     def end_epoch(self) -> None:
@@ -379,8 +379,8 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if not (is_in_round or (self.__evaluates_by_ranks and is_script_calling())):
             return self.broadcast(combine([decision, *monitors.votes]))
         if monitors.values and not is_in_round:
-            world.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
-        return combine(world.gather("reduce_boolean_decision", bool(decision)))
+            role.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
+        return combine(world.collectives.gather("reduce_boolean_decision", bool(decision)))
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""
@@ -388,12 +388,12 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
         def write() -> None:
             if is_outdated:
-                with world.without_barriers():
+                with world.barriers.skipped():
                     checkpoint.update(self.trainer._checkpoint_connector.dump_checkpoint(weights_only=False))
             if self.slots is not None and "loops" in checkpoint:
                 self.slots.rewind(checkpoint["loops"]["fit_loop"])
             # Hyperparameters may lead to the Trainer, which holds the job. It is saved as None, as a module's is.
-            with replaced(self.trainer, __reduce_ex__=lambda _: (type(None), ())):
+            with shadowed(self.trainer, __reduce_ex__=lambda _: (type(None), ())):
                 self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
 
         self.__write_on_main(write)
@@ -410,7 +410,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         @wraps(write)
         def write_as_owner() -> None:
             if self.job is not None:
-                self.runtime.confirm_owner()
+                checkpointing.confirm_owner(self.job)
             write()
 
         if (validation := self.by_ranks.present) is not None:

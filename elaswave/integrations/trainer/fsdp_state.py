@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.fsdp_plugin import ShownPlugin, without_plugin
 from elaswave.integrations.sharding.request import Sharding
-from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.attributes import overrides, shadowed
 
 OFF_UNTIL_TRAINING = "{name} says that FSDP is off until train(), as its constructor might shard models by itself"
 ALWAYS_OFF = "{name} says that FSDP is off, as it generates with the full weights"
@@ -40,7 +40,7 @@ class FsdpState:
         """Report FSDP as enabled from now on, unless the trainer generates; warn if it was reported as off so far."""
         if not self._trainer.is_fsdp_enabled:
             line = ALWAYS_OFF if self._generates else OFF_UNTIL_TRAINING
-            world.tell(line.format(name=type(self._trainer).__name__))
+            role.tell(line.format(name=type(self._trainer).__name__))
         if not self._generates:
             self._show()
 
@@ -52,7 +52,7 @@ class FsdpState:
 @contextmanager
 def without_fsdp(trainer: Any) -> Iterator[None]:
     """Let the Trainer read and write the files of an unsharded model in this context; see `ShardedFiles`."""
-    with without_plugin(), replaced(trainer, is_fsdp_enabled=False):
+    with without_plugin(), shadowed(trainer, is_fsdp_enabled=False):
         yield
 
 
@@ -61,6 +61,6 @@ def as_sharded(trainer: Any) -> Iterator[None]:
     """Keep the model, its `generate` and its optimizer as `shard_models` has left them, while the Trainer prepares."""
     model = trainer.model
     generation = {"generate": model.generate} if trainer.is_fsdp_enabled and hasattr(model, "generate") else {}
-    with replaced(trainer, create_optimizer=lambda *_: trainer.optimizer), replaced(model, **generation):
+    with shadowed(trainer, create_optimizer=lambda *_: trainer.optimizer), shadowed(model, **generation):
         yield
     trainer.model = trainer.callback_handler.model = model

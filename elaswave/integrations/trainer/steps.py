@@ -13,11 +13,12 @@ from torch.utils.weak import WeakIdRef
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface import catching_up
 from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
-from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.attributes import overrides, shadowed
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job
 from elaswave.script.loop.steps.step import Step
@@ -53,7 +54,7 @@ def leave_if_abandoned(job: Job) -> None:
 def without_gather_of_loss() -> AbstractContextManager[None]:
     """Return a context in which the Trainer logs this worker's sum of losses, which has those of all ranks."""
     LOGGED_LOSS.check()
-    return replaced(transformers.trainer, nested_gather=lambda loss, *_: loss)
+    return shadowed(transformers.trainer, nested_gather=lambda loss, *_: loss)
 
 
 def has_hook(trainer: Any, name: str) -> bool:
@@ -149,7 +150,7 @@ class TrainerSteps:
             if runtime.is_pause(inputs):
                 yield
                 continue
-            world.begin_batch()
+            evaluations.begin_batch()
             self._metrics.begin_batch()
             counted = _versions_in(inputs) if self._counts_tokens_ahead else None
             if self._context_size > 1:  # it is cut in place, and may be computed again
@@ -177,7 +178,7 @@ class TrainerSteps:
         if not self._counts_tokens_ahead:
             return 0
         state = self._trainer.state
-        with world.alone(), replaced(state, num_input_tokens_seen=0):
+        with world.alone(), shadowed(state, num_input_tokens_seen=0):
             self._trainer._track_num_input_tokens(inputs)
             return state.num_input_tokens_seen
 
@@ -211,7 +212,7 @@ class TrainerSteps:
                 raise _CutShort
             plain_backward(loss * 0 if runtime.is_in_filler else loss, **options)
 
-        with suppress(_CutShort), replaced(accelerator, backward=backward):
+        with suppress(_CutShort), shadowed(accelerator, backward=backward):
             yield
 
     def substeps_in(self, step: Step) -> int:
@@ -289,9 +290,9 @@ class TrainerSteps:
 
         def warn(gradient: torch.Tensor | None) -> None:
             if gradient is not None or not is_first_round:  # DDP has none either before the first backward pass
-                world.tell(READS_GRADIENTS)
+                role.tell(READS_GRADIENTS)
 
-        if self._may_read_gradients and may_differ and not self._runtime.is_catching_up:
+        if self._may_read_gradients and may_differ and not catching_up.is_catching_up(self._job):
             return watching_gradient_reads(warn)
         return nullcontext()
 
