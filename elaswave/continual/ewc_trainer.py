@@ -234,7 +234,7 @@ class _Measurement(_KeepingImportances):
 
         The Trainer has taken the mean over the step's batches, times the number of batches of one process.
         """
-        step = loop_of(self.job).present_step
+        step = loop_of(self.job).status.present_step
         assert step is not None
         self.ewc.absorb(self.job, len(step.batches) / self.current_gradient_accumulation_steps / self._num_samples)
 

@@ -170,7 +170,7 @@ class Fisher:
         Call it after the step's batches. No optimizer gets a gradient.
         """
         loop = loop_of(job)
-        if (step := loop.present_step) is not None and not step.has_finite_gradients:
+        if (step := loop.status.present_step) is not None and not step.has_finite_gradients:
             why = "has a sample whose squared gradient is infinite or NaN, as that of a text without labels; drop it"
             raise ConfigError("the measurement of importances", f"step {step.number}", why)
         for name, parameter in self.parameters().items():

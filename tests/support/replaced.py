@@ -29,10 +29,10 @@ def await_members(job, size):
     deadline, loop = Deadline(120), job.member.engine.loop
     if loop.is_catching_up:
         return
-    loop.admission._patience_s = 120  # however busy the machine is, they take part in the next step
+    loop.boundaries.admission._patience_s = 120  # however busy the machine is, they take part in the next step
     while len(job.member.client.newest_view.members) < size:
         job.member.client.wait_view(job.member.client.newest_view.epoch, deadline)
-    while len(loop.workers.ids) < job.member.world().size and not loop.admission.are_all_ready():
+    while len(loop.workers.ids) < job.member.world().size and not loop.boundaries.admission.are_all_ready():
         job.member.mesh.poll()
         assert not deadline.passed()
 

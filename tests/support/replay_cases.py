@@ -286,7 +286,7 @@ def inspect_regularly(every: int = INSPECTED_EVERY) -> None:
 
     def is_due(self):
         step, last_step = self._loop.member.step, getattr(self._last, "step", None)
-        reasons = last_step is None, step % every == 0, step + 1 == self._loop.epochs.last_step
+        reasons = last_step is None, step % every == 0, step + 1 == self._loop.data.epochs.last_step
         return all([self._can_inspect, last_step != step, any(reasons)])  # without branches, which would be new code
 
     Inspector.is_due = is_due

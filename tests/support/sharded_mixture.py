@@ -147,7 +147,7 @@ def bits():
 
 
 def present_step():
-    return engine.loop.present_step.number if engine.loop.present_step else job.member.step
+    return engine.loop.status.present_step.number if engine.loop.status.present_step else job.member.step
 
 
 def ranks_at(place):

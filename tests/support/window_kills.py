@@ -31,7 +31,7 @@ engines = []
 
 def is_due(place):
     loop = engines[-1].loop
-    step = loop.present_step.number if loop.present_step else loop.member.step
+    step = loop.status.present_step.number if loop.status.present_step else loop.member.step
     rank = str(loop.member.rank)
     if loop.replay.is_on or not any((int(at), where) == (step, place) and rank in who for at, where, who in MISHAPS):
         return False

@@ -40,7 +40,9 @@ class ReplicatedEngine(LoopEngine):
         loop = self.loop
         loop.assignment = BatchAssignment(loop.workers, loop.ranks)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
-        loop.saver = StateSaver(member, loop.kept, lambda: loop.last_step.for_checkpoint(self.state_to_send()))
+        loop.checkpointing.saver = StateSaver(
+            member, loop.kept, lambda: loop.checkpointing.last_step.for_checkpoint(self.state_to_send())
+        )
         self._holders: list[Holders] = []
         self._weight_digests: WeightDigests | None = None
         self._digesting_ids: tuple[str, ...] = ()  # the workers for which `_weight_digests` was made
@@ -79,7 +81,7 @@ class ReplicatedEngine(LoopEngine):
         workers = loop.workers
         num_kept = len(kept.objects)
         has_new = num_kept > self.num_shared
-        data = loop.batches.identity()
+        data = loop.data.batches.identity()
         if has_new:
             loop.gradients.is_determinism_checked = False
 
@@ -146,7 +148,7 @@ class ReplicatedEngine(LoopEngine):
             self._digesting_ids = loop.workers.ids
         step = member.step + 1  # the present step, which is not yet committed
         is_stored = member.checkpoints.is_due(step) or member.checkpoints.is_due(step - 1)
-        reads_all = is_stored or not member.is_exact or step >= loop.epochs.last_step
+        reads_all = is_stored or not member.is_exact or step >= loop.data.epochs.last_step
         return self._weight_digests.start(loop.kept.module_parameters(), step, reads_all=reads_all)
 
     # -- members come and go -----------------------------------------------------------------------------------

@@ -120,16 +120,16 @@ class RunAhead(SnapshotPart):
         these takes a vote among the workers, which `agreements` counts.
         """
         loop = self._loop
-        if self._member.device == CPU or not loop.may_run_ahead or not loop.script.can_repeat_steps():
+        if self._member.device == CPU or not loop.adapter.may_run_ahead or not loop.script.can_repeat_steps():
             return False
-        is_last = step.ends_epoch or step.number >= loop.epochs.last_step
+        is_last = step.ends_epoch or step.number >= loop.data.epochs.last_step
         is_saved = self._member.checkpoints.is_due(step.number) or loop.files.are_due
         has_exported = bool(self._engine.unsharded_tensors.receivers)
         has_done_more = self.must_wait or has_exported or loop.workers.agreements != self._expected_agreements
         is_recovering = self.pending is not None or self._recomputation is not None
         if is_last or is_saved or has_done_more or is_recovering or loop.once.is_used:
             return False
-        return not loop.inspector.has_iterators_around_steps()
+        return not loop.replayed.inspector.has_iterators_around_steps()
 
     def note_step(self, step: Step) -> None:
         """Note a committed step: it is pending while its snapshot is still being copied, and final otherwise.
@@ -196,7 +196,7 @@ class RunAhead(SnapshotPart):
 
         The script's objects are searched for iterators here, as the device is still busy with the batches.
         """
-        if self._loop.may_run_ahead and self._member.device != CPU:
+        if self._loop.adapter.may_run_ahead and self._member.device != CPU:
             self._loop.script.find_iterators()
         transit = self._snapshots.transit
         return [] if transit is None else transit.pending_reads()
@@ -232,7 +232,7 @@ class RunAhead(SnapshotPart):
         """
         loop = self._loop
         pending = self.pending
-        takes_steps = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_between_steps
+        takes_steps = loop.status.is_in_step or loop.status.step_is_abandoned or loop.status.is_between_steps
         has_left = loop.status.is_left or loop.status.is_ending or not takes_steps
         recomputation = self._recomputation if pending is None else (pending.number, pending.weights_digest)
         return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}

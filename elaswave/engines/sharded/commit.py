@@ -55,7 +55,7 @@ class Commit(SnapshotPart):
         """
         loop = self._loop
         may_travel = may_travel and self._engine.ahead.is_possible_after(step)
-        loop.comparison.commit()
+        loop.checks.comparison.commit()
         loop.move_to(step.number, next_batch=step._next_batch)
         loop.ranks.sharded.capture_behind(step)  # the script's variables that differ between ranks
         began_s = self._member.recorder.clock.monotonic()
@@ -145,7 +145,7 @@ class Commit(SnapshotPart):
         changed, variables = zip(*reports, strict=True)
         ranks.receive(variables)
         if suspects := neighbours.wrong_steppers(summaries["steps"]):
-            self._loop.rechecks.refuse_update(suspects, self._member.step)
+            self._loop.checks.rechecks.refuse_update(suspects, self._member.step)
         if numbers := set[int]().union(*changed):
             raise _FrozenChanged(numbers)
         (weights,) = summaries["weights"]

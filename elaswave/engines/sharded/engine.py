@@ -126,12 +126,12 @@ class ShardedEngine(LoopEngine):
         self.mixed_gradients = MixedGradients(self)
         self.script_tensors = ScriptTensors(self)
         self.kept.unsharded_steps = self.unsharded_steps
-        self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
+        self.unkept = UnkeptTensors(self.kept, lambda: loop.status.is_in_step and self.is_live)
         self.gradients = ShardedGradients(self)
         self.rounds = RoundAssignment(loop.workers, loop.ranks)
         loop.gradients = self.gradients
         loop.assignment = self.rounds
-        loop.saver = ShardSaver(self)
+        loop.checkpointing.saver = ShardSaver(self)
         self._keep_calls: list[tuple[Any, int | None]] = []  # repeated on another engine if that takes over
         self._first_step = 0  # the first step that this worker computes in the present loop
         self._num_repeats = 0  # how often failures have interrupted the next step
@@ -210,7 +210,7 @@ class ShardedEngine(LoopEngine):
         has_new_data = loop.member.step == 0 and loop.status.index > 0
 
         def share() -> None:
-            data = f" and data {loop.batches.identity()}" if has_new_data else ""
+            data = f" and data {loop.data.batches.identity()}" if has_new_data else ""
             # No value is sent: the gather raises if the workers describe their activity differently.
             workers.gather(
                 f"begins training loop {loop.status.index + 1}, with {len(kept.objects)} kept objects{data}", None
@@ -328,7 +328,7 @@ class ShardedEngine(LoopEngine):
         if optimizer in self.unsharded_steps:
             return
         callbacks = None
-        if self.loop.is_in_step:
+        if self.loop.status.is_in_step:
             callbacks = self.collectives.communicate(lambda: self.neighbours.join_step(optimizer))
         self.kept.by_row.begin(optimizer, callbacks)
 
@@ -338,7 +338,7 @@ class ShardedEngine(LoopEngine):
         A step counts when all copies of its shards are complete.
         """
         loop = self.loop
-        step = loop.present_step
+        step = loop.status.present_step
         assert step is not None
         self.kept.reshard()
         was_left = loop.status.is_left  # the script has left its loop within this step, as by `break`
@@ -351,7 +351,9 @@ class ShardedEngine(LoopEngine):
         if loop.status.step_is_abandoned:
             can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
             # No standby joins a framework's step: it would inherit counters that the interrupted step has advanced.
-            with self.swap.possible_in(step if can_repeat and loop.kind.driver is not Driver.FRAMEWORK else None):
+            with self.swap.possible_in(
+                step if can_repeat and loop.status.kind.driver is not Driver.FRAMEWORK else None
+            ):
                 self.interruption.recover_behind_step()
             if self.member.step != step.number:  # the recovery has gone back to an earlier step
                 if was_left:  # the script has left its loop, and won't take the step again
@@ -360,11 +362,11 @@ class ShardedEngine(LoopEngine):
                 loop.script.end_step(is_offered_again=True)
                 self._num_repeats += 1
                 return None
-            loop.present_step = step  # other members had all copies, so it counts after all
+            loop.status.present_step = step  # other members had all copies, so it counts after all
         if step.whole:
             self.ahead.note_step(step)
         loop.script.end_step(is_offered_again=False)
-        loop.admission.lacks_values = False
+        loop.boundaries.admission.lacks_values = False
         self._num_repeats = 0
         return loop.close_step()
 
@@ -464,7 +466,7 @@ class ShardedEngine(LoopEngine):
 
     def batch_weight(self) -> float | None:
         """Return the weight of the batch that the script computes; None if another worker counts that batch."""
-        step = self.loop.present_step
+        step = self.loop.status.present_step
         if step is None or not self.rounds.adds_gradients:
             return None
         return self.mixed_gradients.batch_weight() if self.grid.mixes_gradients else step._weight
@@ -507,8 +509,8 @@ class ShardedEngine(LoopEngine):
 
     def abandon_step(self) -> bool:
         """Mark the present step as invalid, so that it is repeated; return false if the script is in no step."""
-        self.loop.status.step_is_abandoned |= self.loop.is_in_step
-        return self.loop.is_in_step
+        self.loop.status.step_is_abandoned |= self.loop.status.is_in_step
+        return self.loop.status.is_in_step
 
     def recover_in_step(self) -> bool:
         return self.interruption.recover_in_step()

@@ -35,8 +35,8 @@ class FirstRound(EnginePart):
         are compared, and it need not be checked with an extra batch.
         """
         loop = self._loop
-        rechecks = loop.rechecks
-        step = loop.present_step
+        rechecks = loop.checks.rechecks
+        step = loop.status.present_step
         assert step is not None
         self._key = self._expected = None
         if step.number != self._step:
@@ -59,10 +59,10 @@ class FirstRound(EnginePart):
         """Whether a standby could repeat this step, and the sums would have all gradients of its first batch."""
         engine = self._engine
         loop = self._loop
-        if not (engine.swap.suits_job and engine.member.is_exact and loop.rechecks.referee.checks_newcomers):
+        if not (engine.swap.suits_job and engine.member.is_exact and loop.checks.rechecks.referee.checks_newcomers):
             return False
         all_have_batches = 1 < len(loop.workers.ids) <= len(loop.assignment.all_batches)
-        return all_have_batches and loop.rechecks.can_be_served() and loop.gradients.open().is_reduced
+        return all_have_batches and loop.checks.rechecks.can_be_served() and loop.gradients.open().is_reduced
 
     def after_batch(self) -> None:
         """Record or compare the digest of all shards' sums, if the first round has just ended. Raises PeerLost."""
@@ -82,7 +82,7 @@ class FirstRound(EnginePart):
         if self._expected is None:
             self._digests[key] = digest
         elif digest == self._expected:
-            self._loop.rechecks.confirm_sums()
+            self._loop.checks.rechecks.confirm_sums()
 
     def after_batches(self) -> None:
         self._key = None

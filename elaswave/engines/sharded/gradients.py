@@ -83,7 +83,7 @@ class ShardedGradients(Gradients):
             engine.collectives.carry,
             lambda: engine.grid,
             engine.batch_weight,
-            lambda: engine.loop.rechecks.wants_audit,
+            lambda: engine.loop.checks.rechecks.wants_audit,
             self._axes_with_direct_sends,
         )
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
@@ -104,7 +104,7 @@ class ShardedGradients(Gradients):
         loop = self._engine.loop
         if not loop.ranks.sharded.are_complete:
             return False
-        num_rounds = loop.request.batches_per_step * loop.assignment.partners // len(loop.workers.ids)
+        num_rounds = loop.data.request.batches_per_step * loop.assignment.partners // len(loop.workers.ids)
         return self.numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
 
     def sum_again(self) -> bool:

@@ -93,7 +93,7 @@ class Headroom(EnginePart):
         has_lacked_room = self.fit is not Fit.STEP
         self.fit = Fit(min([fit for fit, is_measured in reports if is_measured] or [fit for fit, _ in reports]))
         if has_lacked_room and self.fit is Fit.STEP:
-            self._loop.waiting.end()
+            self._loop.workers.waiting.end()
 
     def _own_fit(self, snapshot: ShardVersion) -> Fit:
         """Estimate whether this device has room for a step, only the state, or nothing, with the present shards.
@@ -118,7 +118,7 @@ class Headroom(EnginePart):
             return Footprint(
                 state_bytes=largest_shard(state, grid.num_parts),
                 sums_bytes=largest_shard(sums, grid.num_parts),
-                accumulates=self._loop.request.batches_per_step > grid.size // grid.partners * grid.batches,
+                accumulates=self._loop.data.request.batches_per_step > grid.size // grid.partners * grid.batches,
             )
 
         return fit_of(footprint(engine.grid), footprint(self._measured_grid or engine.script_grid), spare_bytes)
@@ -131,7 +131,7 @@ class Headroom(EnginePart):
         if self.fit is Fit.STEP:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
-        if why_over := self._loop.waiting.review_between_steps(reason).why_over:
-            self._loop.waiting.end()
+        if why_over := self._loop.workers.waiting.review_between_steps(reason).why_over:
+            self._loop.workers.waiting.end()
             self._engine.endings.stop_with_error(f"{reason}, and {why_over}")
         return True

@@ -59,19 +59,19 @@ class Interruption(SnapshotPart):
             return not engine.abandon_step()
         if self._shards.has_changed(state) or engine.unkept.find(state.tensors):
             return not engine.abandon_step()
-        assert loop.present_step is not None
-        if loop.present_step._round_hooks is not None:  # a new worker would call those hooks alone
+        assert loop.status.present_step is not None
+        if loop.status.present_step._round_hooks is not None:  # a new worker would call those hooks alone
             return not engine.abandon_step()
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
         self.is_within_batches = True
         try:
-            with engine.swap.possible_in(loop.present_step if engine.swap.can_be_followed else None):
+            with engine.swap.possible_in(loop.status.present_step if engine.swap.can_be_followed else None):
                 loop.workers.recover(within_step=True)
         finally:
             self.is_within_batches = False
         if not loop.status.step_is_abandoned:
-            loop.present_step._pass.begin_anew(engine.gradients.open())
-            loop.rechecks.skip_drawn_checks(loop.present_step.number)
+            loop.status.present_step._pass.begin_anew(engine.gradients.open())
+            loop.checks.rechecks.skip_drawn_checks(loop.status.present_step.number)
         return not loop.status.step_is_abandoned
 
     def recover_behind_step(self) -> None:
@@ -80,7 +80,7 @@ class Interruption(SnapshotPart):
         If the recovery took place within that step, the restored snapshot is only loaded again.
         """
         loop = self._loop
-        loop.present_step = None
+        loop.status.present_step = None
         if self.is_restored:
             self._engine.installer.install_again()
         else:
@@ -90,7 +90,7 @@ class Interruption(SnapshotPart):
 
     def has_spoiled_step(self) -> bool:
         """Return whether the script has computed with values that a failure made invalid, and recovery is still due."""
-        if self._loop.present_step is None or self.is_restored or not self._member.views.is_recovered:
+        if self._loop.status.present_step is None or self.is_restored or not self._member.views.is_recovered:
             return False
         try:
             self._member.collective_backend.confirm(
@@ -107,7 +107,7 @@ class Interruption(SnapshotPart):
         After a failure within a step, that step is repeated. Outside of steps, all workers restart from the last step.
         """
         engine = self._engine
-        if engine.is_live and not self._loop.is_in_step and len(self._loop.workers.ids) < size:
+        if engine.is_live and not self._loop.status.is_in_step and len(self._loop.workers.ids) < size:
             engine.endings.restart_for_evaluation()
         with assigned(self, needs_all_ranks=engine.is_live):
             yield

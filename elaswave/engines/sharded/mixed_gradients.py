@@ -112,7 +112,11 @@ class MixedGradients(EnginePart):
         """Forget the batch's weights; raise ConfigError if the script has called `step.weigh` after backward."""
         weights = self._weights
         self._weights = None
-        if weights is not None and (step := self._loop.present_step) is not None and step._weight != weights.given:
+        if (
+            weights is not None
+            and (step := self._loop.status.present_step) is not None
+            and step._weight != weights.given
+        ):
             raise ConfigError("step.weigh", step._weight, WEIGHED_TOO_LATE)
 
     def _backward(
@@ -156,7 +160,7 @@ class MixedGradients(EnginePart):
         gradient.
         """
         engine = self._engine
-        step = self._loop.present_step
+        step = self._loop.status.present_step
         if self._weights is None and step is not None:
             own_weight = None if engine.rounds.is_padding else step._weight
             engine.collectives.launch_posted()
@@ -166,6 +170,6 @@ class MixedGradients(EnginePart):
                 mean = statistics.mean(weight for weight in group_weights if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
                 if len({*group_weights}) > 1 and not self._are_batches_reproducible:
-                    self._loop.hints.tell("injected", UNCHECKED)
+                    self._loop.checks.hints.tell("injected", UNCHECKED)
                 self._weights = Weights(step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0)
         return self._weights.factor if self._weights else 1.0

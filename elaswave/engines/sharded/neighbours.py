@@ -43,7 +43,7 @@ class Neighbours:
         optimizer with hooks never is, as the script's hooks must not see twins in some steps only.
         """
         engine = self._engine
-        if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
+        if not engine.loop.checks.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
             return None
         if not (parameters := sampled_parameters(optimizer, engine.member.step)):
             return None

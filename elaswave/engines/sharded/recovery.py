@@ -60,7 +60,9 @@ class Recovery(SnapshotPart):
         if vacancy.lacking:  # a model-parallel group is incomplete
             self._open_vacancy()
             return
-        is_inside_step = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_ending or vacancy.is_open
+        is_inside_step = (
+            loop.status.is_in_step or loop.status.step_is_abandoned or loop.status.is_ending or vacancy.is_open
+        )
         is_outside_steps = bool(self._shards.sharded_for) and self._shards.have_copies and not is_inside_step
         if all(gather_json(loop.workers.group, is_outside_steps and self._is_intact)):
             return  # only members without the state have come or gone
@@ -99,7 +101,7 @@ class Recovery(SnapshotPart):
         interruption = engine.interruption
         snapshot = self._shards.committed()
         step_fits = engine.headroom.fit is Fit.STEP
-        has_gone_back = loop.present_step is not None and loop.present_step.number > snapshot.step + 1
+        has_gone_back = loop.status.present_step is not None and loop.status.present_step.number > snapshot.step + 1
         step_goes_on = engine.swap.decide(reports) and step_fits and not has_gone_back
         goes_on_here = step_goes_on and interruption.is_within_batches
         if goes_on_here and installer.has_same_place:  # this worker's shards are still the right ones
@@ -170,7 +172,7 @@ class Recovery(SnapshotPart):
         `Restorer.choose_state` and `_return_to` read the reports of all members.
         """
         engine = self._engine
-        checkpoint = self._loop.checkpoint_state
+        checkpoint = self._loop.checkpointing.loaded_state
         return {
             **self._snapshots.report(),
             **engine.ahead.report(),
@@ -188,8 +190,8 @@ class Recovery(SnapshotPart):
         loop = self._loop
         if (snapshot := self._snapshots.committed) is None:
             return True
-        only_joins = {*self._shards.sharded_for} < {*loop.workers.ids} and not loop.rechecks.referee.share
-        return not snapshot.is_interim and (loop.is_in_step or loop.status.step_is_abandoned or only_joins)
+        only_joins = {*self._shards.sharded_for} < {*loop.workers.ids} and not loop.checks.rechecks.referee.share
+        return not snapshot.is_interim and (loop.status.is_in_step or loop.status.step_is_abandoned or only_joins)
 
     def _return_to(self, step: int, reports: Sequence[dict[str, Any]]) -> None:
         """Go back to this step, whose state all workers have; restart the job if some script can't go on from there."""
@@ -240,7 +242,7 @@ class Recovery(SnapshotPart):
         why = f"{vacancy.reason} outside of the script's steps"
         if all(report["awaits_new"] for report in reports):
             engine.endings.save_and_restart(why)
-        loop.waiting.end()
+        loop.workers.waiting.end()
         engine.save_and_end(f"{why}, and no replacement is coming")
 
     def _begin_with_complete_groups(self) -> NoReturn:
@@ -251,7 +253,7 @@ class Recovery(SnapshotPart):
         engine = self._engine
         workers = self._loop.workers
         if workers.all_begin and not self._member.restart.checkpoint:
-            self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)
+            self._loop.workers.waiting.await_view(NEEDS_FIRST_SHARDS)
         if not engine.placement.able_to_compute(workers.ids):
             raise Unrecoverable(f"{engine.vacancy.reason}. {self._member.checkpoints.advice()}")
         engine.vacancy.leave()

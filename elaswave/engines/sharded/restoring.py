@@ -94,7 +94,7 @@ class Restorer(SnapshotPart):
         decision = newest(self._loop.workers.ids, reports)
         if isinstance(decision, snapshot_ring.LostState):
             if self._loop.workers.all_begin:
-                self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same shard
+                self._loop.workers.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same shard
             if self._member.training_index and not have_snapshots(reports):
                 # The model may depend on the results of earlier trainings, which a replay doesn't compute.
                 self._member.restart.go_back(LACKS_FIRST_SHARD, LaunchError(why_lost))

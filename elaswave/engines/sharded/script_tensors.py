@@ -82,19 +82,19 @@ class ScriptTensors:
         if (
             averages
             and self._engine.grid.shards > 1
-            and loop.kind.driver is Driver.FRAMEWORK
+            and loop.status.kind.driver is Driver.FRAMEWORK
             and this_worker.may_fall_back
         ):
             raise NotElastic("a tensor", format_paths(averages[:1]), *OF_SHARD)
         if shard_shaped:
-            loop.hints.tell_any_script(
+            loop.checks.hints.tell_any_script(
                 "shards", f"{format_paths((averages or shard_shaped)[:1])} {with_remedy(*OF_SHARD)}"
             )
         if sum(tensors[path].nbytes for path in written) > COPIED_MAX:
-            loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))
+            loop.checks.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))
         changed = [path for path in (*written, *sorted(replaced)) if tensors[path].ndim]
-        if changed and loop.kind.driver is Driver.FRAMEWORK and self._engine.save_together is not None:
-            loop.hints.tell_any_script("not saved", NOT_SAVED.format(names=format_paths(changed[:NAMES_MAX])))
+        if changed and loop.status.kind.driver is Driver.FRAMEWORK and self._engine.save_together is not None:
+            loop.checks.hints.tell_any_script("not saved", NOT_SAVED.format(names=format_paths(changed[:NAMES_MAX])))
 
     def _tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield the plain floating-point tensors in the script's objects, with their paths.

@@ -34,7 +34,7 @@ class ServedCheck(EnginePart):
     def __init__(self, engine: "ShardedEngine") -> None:
         super().__init__(engine)
         self._is_serving = False
-        engine.loop.rechecks.can_be_served = self._is_possible
+        engine.loop.checks.rechecks.can_be_served = self._is_possible
 
     def _is_possible(self) -> bool:
         """Return whether one worker can check a batch while the others only serve their shards.
@@ -44,9 +44,11 @@ class ServedCheck(EnginePart):
         """
         engine = self._engine
         loop = self._loop
-        has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
+        has_framework = (
+            loop.status.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
+        )
         # the script counts something, such as tokens, over all batches first
-        counts_first = loop.present_step is not None and loop.present_step._count_of is not None
+        counts_first = loop.status.present_step is not None and loop.status.present_step._count_of is not None
         has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
         return not (engine.is_on_device or has_framework or counts_first or has_buckets or engine.grid.partners > 1)
 
@@ -54,7 +56,11 @@ class ServedCheck(EnginePart):
     def _is_checking(self) -> bool:
         """Whether the present round of batches is a check that only one worker computes."""
         engine = self._engine
-        return engine.rounds.is_recheck and self._loop.status.is_computing and self._loop.rechecks.checker is not None
+        return (
+            engine.rounds.is_recheck
+            and self._loop.status.is_computing
+            and self._loop.checks.rechecks.checker is not None
+        )
 
     @property
     def is_on(self) -> bool:
@@ -68,7 +74,7 @@ class ServedCheck(EnginePart):
         checker itself this returns at once.
         """
         engine = self._engine
-        rechecks = self._loop.rechecks
+        rechecks = self._loop.checks.rechecks
         group = self._loop.workers.group
         if (checker := rechecks.checker) is None or not rechecks.pending:
             return

@@ -53,7 +53,7 @@ def save_shards(
     Args:
         others: further kept models by name, such as a reference that follows the trained one.
     """
-    saver = cast(ShardSaver, engine.loop.saver)
+    saver = cast(ShardSaver, engine.loop.checkpointing.saver)
     checkpoints = engine.member.checkpoints
 
     def finish(_: Outcome, writing_s: float) -> None:
@@ -61,7 +61,7 @@ def save_shards(
         on_complete()
 
     def save() -> None:
-        step = engine.member.step + engine.loop.is_in_step  # within a step, that step's number
+        step = engine.member.step + engine.loop.status.is_in_step  # within a step, that step's number
         checkpoints.of_script.note_saving(step)
         checkpoints.of_script.due_step = None
         if saver.has_part:
@@ -78,7 +78,7 @@ def save_shards(
 
 def finish_saves(engine: "ShardedEngine") -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
-    saver = cast(ShardSaver, engine.loop.saver)
+    saver = cast(ShardSaver, engine.loop.checkpointing.saver)
     saver.wait()
     engine.collectives.check_all_do("waits for the shards of a checkpoint")
     engine.collectives.communicate(saver.wait_for_script_checkpoints)

@@ -65,9 +65,9 @@ class Swap(EnginePart):
         self._place_of_pass = self._place_of_pass or self._place_in_script()
         if not self.is_under_way:
             return
-        lacking = loop.workers.gather("comes to the batches of its step", loop.admission.lacks_values)
-        loop.admission.pass_values(lacking)
-        self._engine.share_unsharded(source=lacking.index(False), takes=loop.admission.lacks_values)
+        lacking = loop.workers.gather("comes to the batches of its step", loop.boundaries.admission.lacks_values)
+        loop.boundaries.admission.pass_values(lacking)
+        self._engine.share_unsharded(source=lacking.index(False), takes=loop.boundaries.admission.lacks_values)
         loop.gradients.is_determinism_checked = True
         self.is_under_way = False
 
@@ -154,7 +154,7 @@ class Swap(EnginePart):
         assert step is not None
         self._last_waited_step = step.number
         loop.move_to(step.number - 1, next_batch=(step.epoch, step.batches.start))
-        self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
+        self._was_too_slow = not loop.boundaries.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
 
     def report(self) -> dict[str, bool]:
         """Return this worker's report for `decide`.
@@ -163,8 +163,8 @@ class Swap(EnginePart):
         standby may join its step.
         """
         loop = self._loop
-        is_new = loop.admission.lacks_values
-        is_before_step = is_new and not (loop.is_in_step or loop.status.step_is_abandoned)
+        is_new = loop.boundaries.admission.lacks_values
+        is_before_step = is_new and not (loop.status.is_in_step or loop.status.step_is_abandoned)
         return {
             "new": is_new,
             "within": self._engine.interruption.is_within_batches or is_before_step,

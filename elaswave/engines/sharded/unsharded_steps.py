@@ -152,7 +152,7 @@ class WholeStep:
     def begin(self) -> None:
         """Gather the parameters that this worker steps, and put them in the optimizer in place of the sharded ones."""
         optimizer = self._optimizer
-        is_checked = self._engine.is_live and self._engine.loop.rechecks.checks_updates
+        is_checked = self._engine.is_live and self._engine.loop.checks.rechecks.checks_updates
         self._engine.collectives.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
         if is_checked and self._engine.is_live:
             by_stepper = defaultdict[int, dict[int, nn.Parameter]](dict)

@@ -201,7 +201,7 @@ class UnshardedTensors:
         ):
             return work()
         engine.loop.close_left_step()  # ends a step that the script has left, as by `break`
-        if engine.loop.is_in_step or not engine.is_live:
+        if engine.loop.status.is_in_step or not engine.is_live:
             return work()
 
         def attempt() -> Result:

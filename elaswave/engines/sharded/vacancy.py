@@ -56,7 +56,7 @@ class Vacancy(EnginePart):
     def close(self) -> None:
         """End the wait for a replacement, if any, and note the present nodes, to tell later if one has failed."""
         if self.is_open:
-            self._loop.waiting.end()
+            self._loop.workers.waiting.end()
         self.plan = None
         self._node_ids = frozenset(self._engine.shards.snapshots.nodes())
 
@@ -106,7 +106,7 @@ class Vacancy(EnginePart):
         ):
             last_step = -1  # the script reaches no such place any more
         else:
-            last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
+            last_step = loop.data.epochs.last_step - 1 if loop.data.epochs.ends_with_data else sys.maxsize
         return {
             "waits_until": last_step,
             "is_ending": loop.status.is_ending,
@@ -131,13 +131,13 @@ class Vacancy(EnginePart):
         can_shrink = self.can_shrink(self.plan)
         has_lost_node = not self._node_ids <= {peer.node_id for peer in self._member.client.newest_view.members}
         is_coming = self._is_one_completed_soon or (has_lost_node and not can_shrink)  # nobody announces a new node
-        if why_over := self._loop.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
+        if why_over := self._loop.workers.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
             self._give_up(f"{self.reason}, and {why_over}", can_shrink=can_shrink)
         return True
 
     def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
         """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
-        self._loop.waiting.end()
+        self._loop.workers.waiting.end()
         if not can_shrink:
             self._engine.save_and_end(why)
         if self._loop.workers.is_first:

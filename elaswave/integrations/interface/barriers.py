@@ -60,7 +60,7 @@ class Barriers:
         elif self._world.is_in_real_batch:
             self._role.end_main_tasks()
             self.wait_for_workers()
-        elif loop.status.is_computing or (loop.is_in_step and loop.script.is_batchwise):
+        elif loop.status.is_computing or (loop.status.is_in_step and loop.script.is_batchwise):
             self._role.claim_main_task()
             self._role.end_main_tasks()
             self.wait_for_workers()
@@ -76,7 +76,9 @@ class Barriers:
         caller = successor.find_caller(1, relays_barrier)
         if caller is None or not is_framework(caller):
             self.meet()
-        elif (loop := self._world.loop) is not None and loop.kind.is_of_framework and self._world.imitated is None:
+        elif (
+            (loop := self._world.loop) is not None and loop.status.kind.is_of_framework and self._world.imitated is None
+        ):
             if not self._are_skipped:
                 self._role.end_main_tasks()
         elif not self._are_skipped:

@@ -200,14 +200,14 @@ def in_training(
     if loop.is_catching_up:
         return None
     check_storable(call, value)
-    if ranks.are_several and loop.is_in_step:
+    if ranks.are_several and loop.status.is_in_step:
         ranks.snapshots.sample_at(call)
 
     def attempt() -> list[Any]:
         activity = f"calls {call.partition(' ')[0]}"
         main_restart.before_meeting(loop, activity)
         ranks.sharded.before_collective()
-        if combine is None or len(workers.ids) != loop.kind.world_size:
+        if combine is None or len(workers.ids) != loop.status.kind.world_size:
             return ranks.gather_by_rank(activity, rank(), value)
         gather = partial(ranks.gather_by_rank, f"{activity}[{value.numel()}]", rank())
         combined = in_slices(value, lambda own: combine([part for _, part in gather(own)]))

@@ -97,12 +97,12 @@ class Runtime:
             runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
         """
         loop = self._loop
-        loop.kind = kind
-        loop.corrections = corrections
-        loop.after_handover = after_handover
-        loop.may_run_ahead &= runs_ahead
+        loop.status.kind = kind
+        loop.adapter.corrections = corrections
+        loop.adapter.after_handover = after_handover
+        loop.adapter.may_run_ahead &= runs_ahead
         loop.script.note_held([*filter(class_of_script, held)])
-        loop.inspector.framework_structure = structure
+        loop.replayed.inspector.framework_structure = structure
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
         loop.replayed.needs_batches &= replays_batches
 
@@ -128,7 +128,7 @@ class Runtime:
     @property
     def trackers(self) -> Trackers:
         """The runs of experiment trackers, which the next main worker continues."""
-        return self._loop.trackers
+        return self._loop.reports.trackers
 
     # -- where this worker is ----------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class Runtime:
     @property
     def is_before_update(self) -> bool:
         """Whether a step has begun in which the optimizer has not stepped yet."""
-        return self._loop.present_step is not None and not self._loop.has_updated_in_step
+        return self._loop.status.present_step is not None and not self._loop.has_updated_in_step
 
     @property
     def has_begun_with_all(self) -> bool:
@@ -164,8 +164,8 @@ class Runtime:
         loop = self._loop
         if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
             return loop.status.was_initial_worker and not loop.replay.has_replayed
-        is_first_step = self._member.step == loop.cursor.steps_before + loop.request.after
-        return loop.is_in_step and is_first_step and not loop.is_catching_up
+        is_first_step = self._member.step == loop.cursor.steps_before + loop.data.request.after
+        return loop.status.is_in_step and is_first_step and not loop.is_catching_up
 
     @property
     def is_between_batches(self) -> bool:
@@ -341,7 +341,7 @@ class Runtime:
         return {
             "exponents": loop.gradients.exponents,
             "position": position_for_framework(loop),
-            "trackers": loop.trackers.run_ids,
+            "trackers": loop.reports.trackers.run_ids,
         }
 
     def resume(self, loader: Any, position: Position | None, exponents: list[int]) -> int | None:
@@ -396,11 +396,11 @@ class Runtime:
 
     def keep_last_state(self, kept_object: Any) -> None:
         """Let later checkpoints have a kept object's present state, as what follows the last step runs again."""
-        self._loop.last_step.keep_object(kept_object)
+        self._loop.checkpointing.last_step.keep_object(kept_object)
 
     def keep_trained_weights(self) -> None:
         """Copy the weights of a finished training before others are loaded, so that the job can still restart."""
-        self._loop.last_step.keep_weights()
+        self._loop.checkpointing.last_step.keep_weights()
 
     def confirm_owner(self) -> None:
         """Raise an error if another job has taken a folder. Call this before publishing or deleting a checkpoint."""
@@ -481,7 +481,7 @@ class ShardedRuntime(Runtime):
         runtime = cls(join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT), **config)))
         runtime.advise(f"Start the job again: it resumes from {framework}'s newest checkpoint")
         runtime.job.mesh()
-        loop_of(runtime.job).may_run_ahead = True
+        loop_of(runtime.job).adapter.may_run_ahead = True
         return runtime
 
     @property
@@ -528,7 +528,7 @@ class ShardedRuntime(Runtime):
 
     def wait_for_saves(self) -> None:
         """Wait until the shards that are being saved in the background are written."""
-        self._loop.saver.wait()
+        self._loop.checkpointing.saver.wait()
 
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted a background save. A new worker doesn't replay this."""

@@ -330,7 +330,7 @@ class World:
     def may_have_smaller_batch(self) -> bool:
         """Whether this is a batch of an epoch's last step, which the stock frameworks would have padded."""
         loop = self.loop
-        step = loop.present_step if loop is not None and loop.status.is_computing else None
+        step = loop.status.present_step if loop is not None and loop.status.is_computing else None
         return step is not None and step.ends_epoch and self.imitated is None
 
     @property
@@ -472,7 +472,7 @@ class World:
                 return self._role.claim_main_task()
             self.tasks.note([last_id], warning)
             return last_id == membership.client.worker_id
-        if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
+        if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.status.is_in_step):
             self.tasks.note([rank_tasks.last_worker(loop.workers.ids, loop.status.main_id)], warning, loop.workers.ids)
         return is_last
 

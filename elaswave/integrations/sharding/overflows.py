@@ -35,7 +35,7 @@ def skip_overflows(optimizer: Any, job: Job, sharding: Sharding) -> None:
             optimizer._is_overflow = _has_overflow(optimizer, job)
             if optimizer._is_overflow:
                 optimizer.zero_grad()
-                loop_of(job).hints.tell_any_script("overflow", f"step {job.step + 1} {SKIPPED}")
+                loop_of(job).checks.hints.tell_any_script("overflow", f"step {job.step + 1} {SKIPPED}")
                 return
         plain_step(closure)
 
@@ -44,7 +44,7 @@ def skip_overflows(optimizer: Any, job: Job, sharding: Sharding) -> None:
 
 def _has_overflow(optimizer: Any, job: Job) -> bool:
     """Return whether a gradient of the present step is infinite or NaN. With exact sums, the step knows already."""
-    step = loop_of(job).present_step
+    step = loop_of(job).status.present_step
     if job.member.is_exact or step is None:
         return step is not None and not step.has_finite_gradients
     gradients = [parameter.grad for group in optimizer.param_groups for parameter in group["params"]]

@@ -49,10 +49,15 @@ OBJECTS_MAX = 200_000  # at most so many objects are looked into, the nearest fi
 
 
 class OwnGenerators:
-    """The generators that some code can reach, each with a key that is the same on all workers."""
+    """The generators that some code can reach, each with a key that is the same on all workers.
+
+    Attributes:
+        of_attributes: those that a loop seeds with the global ones, also between batches; see `generators_of`.
+    """
 
     def __init__(self) -> None:
         self.keys: dict[Any, int] = {}
+        self.of_attributes: list[Any] = []
 
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
         """Find and keep the generators that can be reached from these objects, and return whether any is new."""

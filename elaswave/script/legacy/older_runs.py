@@ -61,14 +61,14 @@ def check_step_size(loop: "Loop") -> None:
     This follows the job's search for a checkpoint of its own. The framework has counted its steps, so their size is
     fixed.
     """
-    workers = loop.kind.world_size
+    workers = loop.status.kind.world_size
     if workers == 1:
         return
-    loader = loop.batches.loader
+    loader = loop.data.batches.loader
     asked = batch_size_of(loader)
-    sizes = [] if asked is None or loop.batches.stream else undivided(asked, workers)
-    other_sizes = cache(partial(sizes_by_identity, loader, [size for size in sizes if size != asked], loop.data_seed))
-    state = loop.checkpoint_state
+    sizes = [] if asked is None or loop.data.batches.stream else undivided(asked, workers)
+    other_sizes = cache(partial(sizes_by_identity, loader, [size for size in sizes if size != asked], loop.data.seed))
+    state = loop.checkpointing.loaded_state
     if state is None:
         _tell_of_passed_checkpoint(loop, other_sizes)
     elif corrections.saw_one_process(state, workers):
@@ -94,14 +94,14 @@ def _check_resumed(loop: "Loop", state: Mapping[str, Any], other_sizes: Callable
     """Raise ConfigError if the resumed checkpoint has had another batch size, and warn if the step size is in doubt."""
     folder = loop.member.checkpoints.origin
     assert folder is not None
-    asked = batch_size_of(loop.batches.loader)
+    asked = batch_size_of(loop.data.batches.loader)
     identity = read_manifest(folder).corpus
-    has_same_batches = identity == loop.member.data_identity and not loop.batches.stream
+    has_same_batches = identity == loop.member.data_identity and not loop.data.batches.stream
     if not has_same_batches and (size := other_sizes().get(identity)):
         raise ConfigError("DataLoader.batch_size", asked, OTHER_SIZE.format(folder=folder, size=size))
     if not loop.workers.is_first:
         return
     if not has_same_batches:
         log.warning(corrections.unknown_size(asked))
-    if state["per_step"] > loop.request.batches_per_step:
-        log.warning(OTHER_ACCUMULATION.format(now=loop.request.batches_per_step, before=state["per_step"]))
+    if state["per_step"] > loop.data.request.batches_per_step:
+        log.warning(OTHER_ACCUMULATION.format(now=loop.data.request.batches_per_step, before=state["per_step"]))

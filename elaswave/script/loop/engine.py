@@ -17,7 +17,6 @@ from elaswave.core.member import Member
 from elaswave.errors import Dismissed, PeerLost, is_failure
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.script.kept import Kept
-from elaswave.script.loop.checkpoints import saver
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.steps.reduction import SideReport
@@ -32,7 +31,7 @@ class LoopEngine(Engine):
 
     An engine has the loop, which does the rest.
 
-    An engine gives its loop `assignment`, `gradients` and `saver` when it is made.
+    An engine gives its loop `assignment`, `gradients` and `checkpointing.saver` when it is made.
 
     Attributes:
         computes_alone: this worker needs no other one to compute a batch.
@@ -60,7 +59,7 @@ class LoopEngine(Engine):
     # -- for the core ------------------------------------------------------------------------------------------
 
     def identity(self) -> dict[str, str]:
-        return job_identity(self.member.config, self.loop.compared_data, self.loop.kept.training_identity())
+        return job_identity(self.member.config, self.loop.data.digest, self.loop.kept.training_identity())
 
     @property
     def is_main(self) -> bool | None:
@@ -76,7 +75,7 @@ class LoopEngine(Engine):
         self.loop.report_step(result)
 
     def secure_step(self) -> None:
-        saver.save_if_due(self.loop)
+        self.loop.checkpointing.save_if_due()
         self.loop.files.write_due()
 
     def note_view(self, view: View) -> None:
@@ -93,7 +92,7 @@ class LoopEngine(Engine):
         return f"the batches of a step are shared out to {counted(len(self.loop.workers.ids), 'worker')}"
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
-        return self.loop.regrouping.restore(times)
+        return self.loop.boundaries.regrouping.restore(times)
 
     def group_with_state(self, world: Group) -> Group:
         return self.loop.workers.group
@@ -101,12 +100,12 @@ class LoopEngine(Engine):
     def save(self, timeout_s: float | None = None) -> None:
         """Save the state when the job is told to stop, and let the script do so in its own way with `on_stop`."""
         loop = self.loop
-        saver.save_last(loop)
+        loop.checkpointing.save_last()
         if self.on_stop is not None and loop.workers.is_first:
             self.stop_advice = self.on_stop()
 
     def wait_saved(self, timeout_s: float) -> None:
-        self.loop.saver.wait()
+        self.loop.checkpointing.saver.wait()
 
     @property
     def loop_number(self) -> int:
@@ -127,8 +126,8 @@ class LoopEngine(Engine):
             raise
         finally:
             if error is not None and not member.has_finished:
-                self.loop.fallback.on_error(error)
-                self.loop.late_refusal.save(error)
+                self.loop.replayed.fallback.on_error(error)
+                self.loop.checkpointing.late_refusal.save(error)
                 member.fail(error)
             member.close()
 
@@ -351,11 +350,11 @@ class LoopEngine(Engine):
     def save_before_end(self) -> str:
         """Write the last step, and return what its checkpoint lacks, as a clause of a message. Collective."""
         loop = self.loop
-        caveat = loop.late_refusal.close_open_step() or loop.ranks.lost_changes
+        caveat = loop.checkpointing.late_refusal.close_open_step() or loop.ranks.lost_changes
         # So that the checkpoint has the ranks' values that were collected, and not the present ones.
         loop.ranks.is_waiting = bool(loop.ranks.size and loop.ranks.snapshots.for_checkpoint)
         if loop.workers.is_first and self.has_whole_state and self.member.step:
-            loop.late_refusal.write_checkpoint()
+            loop.checkpointing.late_refusal.write_checkpoint()
         with suppress(PeerLost):
             loop.workers.group.barrier()  # wait for the checkpoint, as the first worker to exit ends the others
         return caveat

@@ -4,7 +4,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -14,39 +14,31 @@ from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choi
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import commit_step
-from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import ConfigError, Dismissed, NotElastic
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
-from elaswave.script.data.batches import Batches
-from elaswave.script.data.epochs import Epochs, LoopRequest
+from elaswave.script.data.epochs import LoopRequest
 from elaswave.script.data.generators import OwnGenerators
-from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, keep_initial_seed, seed_all
+from elaswave.script.data.seeds import BEFORE_BATCHES, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
 from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.buffers.buffers import Buffers
-from elaswave.script.loop.checkpoints.last_step import LastStep
-from elaswave.script.loop.checkpoints.refusals import LateRefusal
-from elaswave.script.loop.checkpoints.saver import StateSaver
+from elaswave.script.loop.checkpoints.saver import Checkpointing
 from elaswave.script.loop.checks.comparison import StateComparison
 from elaswave.script.loop.checks.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.checks.rechecks import Rechecks
 from elaswave.script.loop.collectives.batch_collectives import BatchCollectives
+from elaswave.script.loop.data import LoopData
 from elaswave.script.loop.gradients.accumulation import UnusedGradients
 from elaswave.script.loop.gradients.carried_gradients import CarriedGradients
 from elaswave.script.loop.gradients.kernels import Kernels
 from elaswave.script.loop.gradients.sums import Gradients
-from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.main_worker.files import Files
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import as_successor, leader
-from elaswave.script.loop.main_worker.trackers import Trackers
-from elaswave.script.loop.membership.admission import Admission
 from elaswave.script.loop.membership.boundaries import BetweenTrainings, Boundaries
-from elaswave.script.loop.membership.entry import LoopEntry
-from elaswave.script.loop.membership.regrouping import Regrouping
 from elaswave.script.loop.membership.workers import ActiveWorkers, KnownWorkers
 from elaswave.script.loop.ranks.ranks import Ranks
 from elaswave.script.loop.reports import Reports
@@ -56,15 +48,11 @@ from elaswave.script.loop.steps.once import Once
 from elaswave.script.loop.steps.optimizer_hooks import OptimizerHooks
 from elaswave.script.loop.steps.sized_steps import Steps
 from elaswave.script.loop.steps.step import Step
-from elaswave.script.replay.fallback import Fallback
-from elaswave.script.replay.inspection import Inspector
 from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.script.replay.steps import ReplayedSteps
-from elaswave.script.replay.verification import Verification
 from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.rng_resharding import key_of
 
 if TYPE_CHECKING:
     from elaswave.script.loop.engine import LoopEngine
@@ -76,33 +64,69 @@ LEFT_BEFORE_BACKWARD = (
 )
 
 
+@dataclass(slots=True, kw_only=True)
+class AdapterSettings:
+    """What a framework's adapter asks of the loop, besides its `LoopKind`.
+
+    Attributes:
+        may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
+        corrections: how the rules of the adapter's loop differ from those of earlier releases.
+        has_zero: the script has asked its framework for ZeRO.
+        after_handover: called in a new worker that has loaded the state in the midst of a step.
+    """
+
+    may_run_ahead: bool
+    corrections: Corrections = field(default_factory=Corrections)
+    has_zero: bool = False
+    after_handover: Callable[[], None] = lambda: None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopChecks:
+    """The checks that run with the steps.
+
+    Attributes:
+        comparison: finds weights and buffers that differ between the workers.
+        rechecks: finds wrong results, by computing the batches of other workers again.
+        hints: warns of what looks like a mistake in the script.
+        unused_gradients: finds scripts that count on the gradients of earlier steps.
+    """
+
+    comparison: StateComparison
+    rechecks: Rechecks
+    hints: Hints
+    unused_gradients: UnusedGradients
+
+
 class Loop:
     """One worker's part of the training loops of a script.
 
-    Attributes:
-        older_batches_per_step: the batches per step of a checkpoint that doesn't name its next batch; 0 if that is
-            unknown.
-        after_handover: called in a new worker that has loaded the state in the midst of a step.
-        kind: what kind of loop runs; an adapter sets it before each of its loops.
-        corrections: how that loop's rules differ from those of earlier releases.
-        has_zero: the script has asked its framework for ZeRO.
-        checkpoint_state: the state in the checkpoint that an initial worker has read, until the loop that it belongs to
-            has begun.
-        inherited_script_state: the script's own values in that checkpoint, kept for as long.
-        present_step: the step that the script has got, until it is committed.
-        status: where this worker is; parts that need little else get it in place of the loop.
-        may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
+    The loop works for a `member` and its `engine`. It has the `kept` objects, the variables of the `script`, and that
+    script's random `generators`. `status` says where this worker is, `data` has the batches and epochs of the present
+    loop, and `adapter` has the settings of a framework. `reports` writes the run's events.
+
+    Its other parts, by their folders:
+
+    - steps: `assignment`, `optimizer_hooks`, `once`
+    - gradients: `gradients`, `carried_gradients`, `kernels`
+    - buffers: `buffers`
+    - membership: `workers`, `boundaries`
+    - ranks: `ranks`
+    - collectives: `collectives`
+    - checkpoints: `checkpointing`
+    - checks: `checks`
+    - main_worker: `files`
+    - the package `replay`: `replay`, which outlasts the training, and `replayed`
+
+    A part gets the values that it needs, or the loop if it needs many. Each loop of the script has new `buffers`, and
+    the fields of `status` and `data` are replaced, too. So a part must read these through their holder.
     """
 
     # from the engine
     assignment: BatchAssignment
     gradients: Gradients
-    saver: StateSaver
     # of the present loop
-    request: LoopRequest
-    batches: Batches
     buffers: Buffers
-    epochs: Epochs
 
     def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
         """Create all parts of the loop for one training.
@@ -125,70 +149,52 @@ class Loop:
         self.script = Script(script_state, between_trainings.changes, kept, member.recorder)
         self.workers = ActiveWorkers(member, between_trainings.known_workers, engine.abandon_step)
         self.status = LoopStatus(member, self.workers, self.replay)
+        self.data = LoopData(self.status)
+        self.adapter = AdapterSettings(may_run_ahead=not script_state.is_off)
         self.generators = OwnGenerators()
-        self.hints = Hints(kept, self.script, self.status)
-        self.entry = LoopEntry(self)
-        self.regrouping = Regrouping(self)
-        self.admission = Admission(self, between_trainings.ready_signals)
-        self.boundaries = Boundaries(self)
-        self.comparison = StateComparison(member, kept, self.workers, self.status)
-        self.rechecks = Rechecks(self)
+        hints = Hints(kept, self.script, self.status)
+        self.checks = LoopChecks(
+            comparison=StateComparison(member, kept, self.workers, self.status),
+            rechecks=Rechecks(self),
+            hints=hints,
+            unused_gradients=UnusedGradients(member, kept, self.status, hints),
+        )
+        self.boundaries = Boundaries(self, between_trainings.ready_signals)
         self.collectives = BatchCollectives(self)
         self.ranks = Ranks(self)
         self.workers.after_recovery = self.ranks.after_recovery
         self.replayed = ReplayedSteps(self)
-        self.inspector = Inspector(self)
-        self.waiting = ReplacementWait(member, lambda: self.workers.group)
-        self.fallback = Fallback(member, self.workers, self.replay, lambda: self.present_step is not None)
-        self.verification = Verification(member, self.workers, self.replay, self.status, self.fallback)
-        self.unused_gradients = UnusedGradients(member, kept, self.status, self.hints)
         self.carried_gradients = CarriedGradients(member, kept, self.replay, self.status)
         self.reports = Reports(member, self.workers)
-        self.trackers = Trackers(member.training_index)
         self.files = Files(self)
         self.kernels = Kernels(member, kept, self.workers, self.status, self._note_noise)
         self.once = Once(member, self.workers, self.replay, self.status, self.generators, self.seed_generators)
-        self.late_refusal = LateRefusal(self)
-        self.last_step = LastStep(self)
+        self.checkpointing = Checkpointing(self)
         self.optimizer_hooks = OptimizerHooks(self)
-
-        self.older_batches_per_step = 0
-        self.checkpoint_state: Mapping[str, Any] | None = None
-        self.inherited_script_state: Mapping[str, Any] = {}
-        self.after_handover: Callable[[], None] = lambda: None
-        self.kind = LoopKind()
-        self.corrections = Corrections()
-        self.has_zero = False
-        self.compared_data = ""  # a digest of the first loop's data, which must be the same on all workers
-
-        self.present_step: Step | None = None
-        self.may_run_ahead = not script_state.is_off
-        self._step_began_s = 0.0
         self._closed_step: Step | None = None
-        self.attribute_generators: list[Generator] = []
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
     def steps(self, loader: Any, **arguments: Any) -> Steps:
         """Return the steps of a loop over a loader; see `Job.steps`."""
-        self.hints.begin_loop()
+        self.checks.hints.begin_loop()
         if isinstance(arguments["after"], Mapping):
             bookmark.resume(loader, arguments["after"])
             arguments["after"] = 0
         request = LoopRequest(**arguments)
-        return Steps(self._run(loader, request), loader, request, self.inspector.note_entry)
+        return Steps(self._run(loader, request), loader, request, self.replayed.inspector.note_entry)
 
     def _run(self, loader: Any, request: LoopRequest) -> Iterator[Step]:
         """Yield all steps of a loop: first the replayed ones, then those that this worker trains.
 
         Afterwards it ends the job, unless `with job:` does.
         """
-        position = self.entry.open(loader, request)
+        position = self.boundaries.entry.open(loader, request)
         try:
             self.engine.before_loop()
-            self.entry.begin_training()
-            if (yield from self.entry.catch_up(position)):
-                self.entry.join(position)
+            self.boundaries.entry.begin_training()
+            if (yield from self.boundaries.entry.catch_up(position)):
+                self.boundaries.entry.join(position)
                 yield from self._train()
             self.replay.resume()
             if not self.member.is_in_with_block:  # otherwise `with job:` ends the job
@@ -199,14 +205,14 @@ class Loop:
         finally:
             self.boundaries.is_one_ahead = False
             self._note_computed_step()
-            self.batches.close()
+            self.data.batches.close()
 
     def _note_computed_step(self) -> None:
         """Record the last computed step for this worker's exit report.
 
         If the script fails from here on, and no step follows, no other worker does what it has left undone.
         """
-        step = self.present_step
+        step = self.status.present_step
         if not self.is_catching_up and (step is None or step.whole):
             this_worker.computed_step = self.member.step if step is None else step.number
 
@@ -221,9 +227,9 @@ class Loop:
             if not numbers:
                 break  # iterable data: the previous step was the last one after all
             self.ranks.begin_step()
-            step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends_epoch(self.member.step + 1))
-            if self.batches.stream:
-                self.batches.stream.begin_step((epoch, numbers[0]), keeps_last=self.engine.has_pending_step)
+            step = self.open_step(epoch, numbers, ends_epoch=self.data.epochs.ends_epoch(self.member.step + 1))
+            if self.data.batches.stream:
+                self.data.batches.stream.begin_step((epoch, numbers[0]), keeps_last=self.engine.has_pending_step)
             self.replay.record(ReplayKind.STEP, step._journal_entry)
             self.seed_generators(step.number, BEFORE_BATCHES)
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
@@ -231,8 +237,8 @@ class Loop:
             self.commit()
         self._wait_for_pending_step()
         self.boundaries.after_steps()
-        self.unused_gradients.check(self.epochs.batches_per_step)
-        self.comparison.equalize_buffers()
+        self.checks.unused_gradients.check(self.data.epochs.batches_per_step)
+        self.checks.comparison.equalize_buffers()
         self.replay.record(ReplayKind.END, lambda: self.ranks.mode.main_rank)
 
     def _wait_for_pending_step(self) -> None:
@@ -246,50 +252,53 @@ class Loop:
 
         The length of that epoch may differ from earlier ones.
         """
-        request = self.request
-        last_step_before = self.epochs.last_step
+        request = self.data.request
+        last_step_before = self.data.epochs.last_step
         assert self.cursor.next_batch is not None
         epoch, number = self.cursor.next_batch
-        while epoch != self.epochs.stop_epoch:
-            if self.member.step != self.epochs.final_step:
-                self.batches.begin_epoch(epoch)
-            size = request.limited(self.batches.size(epoch, range(number, number + request.batches_per_step)))
+        while epoch != self.data.epochs.stop_epoch:
+            if self.member.step != self.data.epochs.final_step:
+                self.data.batches.begin_epoch(epoch)
+            size = request.limited(self.data.batches.size(epoch, range(number, number + request.batches_per_step)))
             if size is None or number < size:
                 break
-            if not size and self.epochs.stop_epoch is None:
+            if not size and self.data.epochs.stop_epoch is None:
                 raise ConfigError("loader", f"epoch {epoch}", "has no batches; check its sampler")
             epoch += 1
             number = 0
         else:
-            size = self.epochs.epoch_size
+            size = self.data.epochs.epoch_size
         self.status.cursor = replace(self.cursor, next_batch=(epoch, number))
-        self.epochs = replace(self.epochs, last_done_step=self.member.step, next_batch=(epoch, number), epoch_size=size)
-        if self.epochs.last_step != last_step_before:
+        self.data.epochs = replace(
+            self.data.epochs, last_done_step=self.member.step, next_batch=(epoch, number), epoch_size=size
+        )
+        if self.data.epochs.last_step != last_step_before:
             self.reports.update_config(self)
-        return self.member.step < self.epochs.last_step
+        return self.member.step < self.data.epochs.last_step
 
     def _next_batches(self) -> tuple[int, range]:
         """Return the epoch and the batches of the next step.
 
         They are fewer, or none, where iterable data ends and the loop with it.
         """
-        epoch, numbers = self.epochs.batches_of(self.member.step + 1)
-        if not self.epochs.ends_with_data:
+        epoch, numbers = self.data.epochs.batches_of(self.member.step + 1)
+        if not self.data.epochs.ends_with_data:
             return epoch, numbers
-        num_left = self.batches.num_left((epoch, numbers[0]), len(numbers) + 1)  # one more, to see if the data ends
-        if num_left <= self.epochs.batches_per_step:
-            self.epochs = replace(self.epochs, final_step=self.member.step + (num_left > 0))
+        num_left = self.data.batches.num_left(
+            (epoch, numbers[0]), len(numbers) + 1
+        )  # one more, to see if the data ends
+        if num_left <= self.data.epochs.batches_per_step:
+            self.data.epochs = replace(self.data.epochs, final_step=self.member.step + (num_left > 0))
             self.reports.update_config(self)
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
         """Create the next step, over these batches of an epoch, make it the present one, and start its clock."""
         self.kernels.begin_step()
-        self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
-        self._step_began_s = self.member.recorder.clock.monotonic()
+        self.status.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self.status.num_evaluations = 0
         self.status.has_asked_for_main = False
-        return self.present_step
+        return self.status.present_step
 
     def offer(self, step: Step) -> Iterator[Step]:
         """Yield a step, so that the script's code of it runs.
@@ -335,9 +344,9 @@ class Loop:
             commit_step(self.member)
 
     def _take_step(self) -> Step:
-        step = self.present_step
+        step = self.status.present_step
         assert step is not None
-        self.present_step = None
+        self.status.present_step = None
         return step
 
     def close_step(self) -> StepResult:
@@ -352,25 +361,25 @@ class Loop:
             remedy = "run `for batch in step` to its end"
             raise NotElastic("job.steps", f"step {step.number}", reason, remedy).or_for_frameworks(LEFT_BEFORE_BACKWARD)
         self.member.liveness.note_point(step.number, StepPart.COMMIT)  # the device may still compute
-        self.comparison.commit()
-        self.comparison.count_writes()
+        self.checks.comparison.commit()
+        self.checks.comparison.count_writes()
         self.status.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
         self.status.weight_digests.begin()
-        self.verification.check(step.number)
+        self.replayed.verification.check(step.number)
         self.kept.check_storable()
-        self.unused_gradients.note_commit(step.number, is_finite=step.has_finite_gradients)
+        self.checks.unused_gradients.note_commit(step.number, is_finite=step.has_finite_gradients)
         self._give_hints(step)
         self.status.cursor = replace(self.cursor, next_batch=step._next_batch)
-        seconds = self.member.recorder.clock.monotonic() - self._step_began_s
+        seconds = self.member.recorder.clock.monotonic() - step._began_s
         return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
 
     def _give_hints(self, step: Step) -> None:
         """Warn after a step of what looks like a mistake in the script, such as idle workers or NaN weights."""
-        hints = self.hints
+        hints = self.checks.hints
         if self.engine.computes_alone:
-            hints.tell_of_idle_workers(len(self.workers.ids), self.epochs.batches_per_step)
-        hints.tell_of_uneven_lanes(self.batches)
-        hints.tell_of_changing_buffers(self.buffers, len(step.batches), self.kind.data_ranks)
+            hints.tell_of_idle_workers(len(self.workers.ids), self.data.epochs.batches_per_step)
+        hints.tell_of_uneven_lanes(self.data.batches)
+        hints.tell_of_changing_buffers(self.buffers, len(step.batches), self.status.kind.data_ranks)
         if not (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))):
             hints.tell_of_nonfinite_weights(step.number)
         hints.tell_of_coarse_sums(self.gradients.numerics, len(step.batches))
@@ -382,7 +391,7 @@ class Loop:
         self._closed_step = None
         self.member.reach(StepPart.COMMIT)
         retain_freed_memory()
-        num_rechecked = self.rechecks.num_compared
+        num_rechecked = self.checks.rechecks.num_compared
         self.reports.record_commit(
             step, self.status.weight_digests, result.seconds, num_rechecked, self.engine.when_counted
         )
@@ -402,8 +411,8 @@ class Loop:
 
         The step is then treated as if the script had left it before any batch.
         """
-        assert self.present_step is not None
-        self.present_step.passes = 0
+        assert self.status.present_step is not None
+        self.status.present_step.passes = 0
         if not self.replay.is_on:
             self.buffers.end_batch(None)
             self.assignment.end()
@@ -414,20 +423,20 @@ class Loop:
 
         `is_at_exit`: no line behind the loop has run, so a resumed run can go on here.
         """
-        if self.present_step is None or not self.status.is_left:
+        if self.status.present_step is None or not self.status.is_left:
             return
         self.replay.pause()
         main_tasks.end_tasks()
-        if self.present_step.passes or self.replay.is_on:
+        if self.status.present_step.passes or self.replay.is_on:
             self.commit(is_at_exit=is_at_exit)
         else:
             self._wait_for_pending_step()
             self.replay.record(ReplayKind.COMMIT)
-        self.present_step = None
+        self.status.present_step = None
         self.status.is_left = False
-        is_resumed_here = self.checkpoint_state is not None and self.workers.loop_index == self.status.index
+        is_resumed_here = self.checkpointing.loaded_state is not None and self.workers.loop_index == self.status.index
         if is_at_exit and is_resumed_here and not self.replay.is_on:
-            self.entry.join(None)
+            self.boundaries.entry.join(None)
         if resumes_script:
             self.replay.resume()
 
@@ -450,7 +459,7 @@ class Loop:
         else:
             if self.replay.has_replayed:
                 self.replayed.check_reached()
-            self.boundaries.end_training(is_early=is_early or member.step < self.epochs.last_step)
+            self.boundaries.end_training(is_early=is_early or member.step < self.data.epochs.last_step)
         self.replay.resume()
         main_tasks.end_training()
 
@@ -460,9 +469,9 @@ class Loop:
         if not self.optimizer_hooks.were_installed:
             return
         self._note_computed_step()
-        self.present_step = None  # left by an error: a later use of the model must not commit it
+        self.status.present_step = None  # left by an error: a later use of the model must not commit it
         self.optimizer_hooks.remove()
-        self.fallback.close()
+        self.replayed.fallback.close()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
             self.replay.end()
             if self.member.has_finished:
@@ -484,11 +493,7 @@ class Loop:
         self.member.set_step(step)
         self.status.cursor = replace(self.cursor, **cursor_fields)
         if "seed" in cursor_fields:
-            self.batches.reseed(self.data_seed)
-
-    @property
-    def is_in_step(self) -> bool:
-        return self.present_step is not None and not self.status.is_left
+            self.data.batches.reseed(self.data.seed)
 
     @property
     def is_between_batches(self) -> bool:
@@ -508,7 +513,8 @@ class Loop:
     @property
     def has_updated_in_step(self) -> bool:
         """Whether a kept optimizer has changed the weights in the present step."""
-        return self.present_step is not None and self.optimizer_hooks.last_stepped == self.present_step.number
+        step = self.status.present_step
+        return step is not None and self.optimizer_hooks.last_stepped == step.number
 
     def note_answer(self, is_main: bool) -> bool:
         """Record that the script has asked for the main worker, and return the answer; see `Engine.note_answer`."""
@@ -523,22 +529,13 @@ class Loop:
     # -- used while the script computes ------------------------------------------------------------------------
 
     @property
-    def data_seed(self) -> int:
-        """The seed for the order of the data. Loops that continue each other's epochs have the same."""
-        return (
-            key_of(self.cursor.seed, self.status.index)
-            if self.status.index and self.request.epoch is None
-            else self.cursor.seed
-        )
-
-    @property
     def row_size(self) -> int:
         """The number of consecutive batches of which the script's variables show only one.
 
         A script that gets its batches one by one sees one of each round. So it counts the same on each worker, also
         when others are lost.
         """
-        return self.kind.data_ranks if self.script.is_batchwise else self.collectives.row_size
+        return self.status.kind.data_ranks if self.script.is_batchwise else self.collectives.row_size
 
     @property
     def must_check_determinism(self) -> bool:
@@ -547,10 +544,10 @@ class Loop:
         While each worker computes only its own rank's batches, the check is needed only if steps run ahead, or if
         the batches may read an iterator.
         """
-        runs_ahead = self.may_run_ahead and self.member.device != CPU and not self.engine.computes_alone
+        runs_ahead = self.adapter.may_run_ahead and self.member.device != CPU and not self.engine.computes_alone
         is_needed = runs_ahead or self.ranks.advances_iterators or not self.ranks.are_own
         is_open = is_needed and not self.gradients.is_determinism_checked
-        shares_batches = len(self.workers.ids) > 1 or (self.kind.is_of_framework and self.boundaries.lacks_ranks)
+        shares_batches = len(self.workers.ids) > 1 or (self.status.kind.is_of_framework and self.ranks.lack_workers)
         return is_open and shares_batches and self.are_kernels_exact
 
     @property
@@ -570,7 +567,7 @@ class Loop:
 
     def seed_generators(self, *position: int) -> None:
         """Seed the global generators, and those of the models and the data set, by a position in the training."""
-        seed_all(self.cursor.seed, *position, script_generators=self.attribute_generators)
+        seed_all(self.cursor.seed, *position, script_generators=self.generators.of_attributes)
         if position[-1] < 0:  # a place before or after the batches, where scripts save the state of generators
             keep_initial_seed(self.cursor.script_seed)
 

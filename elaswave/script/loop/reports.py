@@ -12,6 +12,7 @@ from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
 from elaswave.run.run_folder import CONFIG_FILE, write_config
 from elaswave.script.data.epochs import Epochs
+from elaswave.script.loop.main_worker.trackers import Trackers
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
@@ -24,13 +25,18 @@ LACKS_STEPS = "the run's events lack some steps"
 
 
 class Reports:
-    """Writes a loop's config and the events of its steps to the run folder."""
+    """Writes a loop's config and the events of its steps to the run folder.
+
+    Attributes:
+        trackers: the runs of the script's experiment trackers.
+    """
 
     _epochs: Epochs
 
     def __init__(self, member: "Member", workers: "ActiveWorkers") -> None:
         self._member = member
         self._workers = workers
+        self.trackers = Trackers(member.training_index)
         self._loop_number = 0  # 0 while the loop may be the whole training
         self.voted_epoch = 0  # the membership epoch of the job's last ballots
         self._batches_per_step = 0  # as the config first had it
@@ -44,7 +50,7 @@ class Reports:
         member = self._member
         # A loop over a prepared loader is one epoch, and only the script knows how many follow.
         self._loop_number = loop.status.index + 1 if loop.status.index or loop.script.is_batchwise else 0
-        self._epochs = epochs = loop.epochs
+        self._epochs = epochs = loop.data.epochs
         self._first_last_step = epochs.last_step if self._first_last_step < 0 else self._first_last_step
         self._batches_per_step = self._batches_per_step or epochs.batches_per_step
         last_step = epochs.last_step if steps is None else steps

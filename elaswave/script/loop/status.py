@@ -4,13 +4,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import TYPE_CHECKING
 
 from elaswave.core.member import Member
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
+from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.state.numerics.digests import Digests
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.steps.step import Step
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +57,8 @@ class LoopStatus:
     """The place of this worker in the loops of its script, and its role there.
 
     Attributes:
+        kind: what kind of loop runs; an adapter sets it before each of its loops.
+        present_step: the step that the script has got, until it is committed.
         index: number of the loop that the script is in, from 0.
         first_index: the index of the script's first loop; later than 0 if it has loaded a checkpoint, or
             `has_skipped_epochs`.
@@ -74,6 +81,8 @@ class LoopStatus:
         self._workers = workers
         self._replay = replay
         self.cursor = Cursor(seed=member.config.training.seed)
+        self.kind = LoopKind()
+        self.present_step: Step | None = None
         self.index = -1
         self.first_index = 0
         self.has_skipped_epochs = False
@@ -100,6 +109,10 @@ class LoopStatus:
         finally:
             if self.stage is Stage.BATCHES:  # a loop that the script has left may be closed much later
                 self.stage = Stage.SCRIPT
+
+    @property
+    def is_in_step(self) -> bool:
+        return self.present_step is not None and not self.is_left
 
     @property
     def is_computing(self) -> bool:

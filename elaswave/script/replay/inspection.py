@@ -138,10 +138,10 @@ class Inspector:
     def _can_inspect(self) -> bool:
         """Whether the script is asking for a step that is neither the first nor beyond the last one of its loop."""
         loop = self._loop
-        is_between_steps = loop.present_step is None and not (
+        is_between_steps = loop.status.present_step is None and not (
             loop.status.is_left or loop.status.is_ending or loop.replay.is_on
         )
-        is_inside = loop.cursor.steps_before < loop.member.step < loop.epochs.last_step
+        is_inside = loop.cursor.steps_before < loop.member.step < loop.data.epochs.last_step
         return self._budget is not None and is_between_steps and is_inside
 
     # -- all workers together, between two steps -----------------------------------------------------------------
@@ -153,7 +153,7 @@ class Inspector:
             return False
         if not (self._may_be_replayed or self._loop.member.checkpoints.are_on):
             return False
-        is_useful = self._last is None or step + 1 == self._loop.epochs.last_step or budget.is_early(step)
+        is_useful = self._last is None or step + 1 == self._loop.data.epochs.last_step or budget.is_early(step)
         is_useful = is_useful or self._is_at_end_of_first_epoch
         return self._budget.is_due(self._clock.monotonic(), is_useful=is_useful) and self._can_inspect
 
@@ -164,10 +164,10 @@ class Inspector:
         In that step scripts evaluate for the first time, and so make objects.
         """
         loop = self._loop
-        epoch, number = loop.epochs.next_batch
-        first_epoch = loop.request.first_epoch
+        epoch, number = loop.data.epochs.next_batch
+        first_epoch = loop.data.request.first_epoch
         if epoch == first_epoch:
-            return loop.epochs.ends_epoch(loop.member.step + 1)
+            return loop.data.epochs.ends_epoch(loop.member.step + 1)
         return (epoch, number) == (first_epoch + 1, 0)
 
     def inspect(self) -> None:
@@ -249,7 +249,7 @@ class Inspector:
         if lasting:
             names = format_paths(sorted(lasting, key=len)[:CAUSES_MAX])
             shown = names if len(names) <= NAMES_WIDTH else f"{names[: NAMES_WIDTH - 3]}..."
-            self._loop.hints.tell_any_script(
+            self._loop.checks.hints.tell_any_script(
                 "no skips",
                 f"new workers and resumed runs must replay all steps, as {shown} may change in each, and can't be "
                 "copied; see docs/replacements.md#the-replay",
@@ -290,7 +290,7 @@ class Inspector:
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
-            structure = structure_of(present, loop.kept.modules, has_framework=self._loop.kind.is_of_framework)
+            structure = structure_of(present, loop.kept.modules, has_framework=self._loop.status.kind.is_of_framework)
             of_loop, positions = self._inspect_loop(present)
         structure |= self._structure_of_job() | of_loop
         digests = {path: value.digest for path, value in present.by_path.items()}
@@ -324,7 +324,7 @@ class Inspector:
 
         Around a call of `next`, any loop of any running function may advance.
         """
-        if self._loop.kind.is_of_framework:
+        if self._loop.status.kind.is_of_framework:
             return self.framework_structure(), []
         if stack.is_plain_for(place := stack.asking_place()):
             return self._structure_of_for(place), []
@@ -348,7 +348,7 @@ class Inspector:
 
         Call it while the script asks for a step.
         """
-        if self._loop.kind.is_of_framework or self._loop.script.is_explicit:
+        if self._loop.status.kind.is_of_framework or self._loop.script.is_explicit:
             return False
         if not self._is_on:
             return True
@@ -390,7 +390,7 @@ class Inspector:
         loop.move_to(skipped.step, next_batch=(epoch, number))
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
-        if self._loop.kind.is_of_framework:
+        if self._loop.status.kind.is_of_framework:
             return
         place = stack.asking_place()
         if skipped.positions or not stack.is_plain_for(place):

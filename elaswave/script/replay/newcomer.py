@@ -64,7 +64,7 @@ class Newcomer:
         if member.view is None:
             self._loop.boundaries.begin_training()
         else:
-            self._loop.admission.ask_to_join(can_join=can_join)
+            self._loop.boundaries.admission.ask_to_join(can_join=can_join)
         if not self._workers.has_state or self._loop.status.is_initial_worker:
             self._loop.move_to(step)
 
@@ -85,7 +85,7 @@ class Newcomer:
             self._loop.member.restart.follow_others()
         step = member.step
         self._loop.move_to(0)
-        self._loop.admission.follow_views()  # at step 0, as a worker without the state must report
+        self._loop.boundaries.admission.follow_views()  # at step 0, as a worker without the state must report
         self._loop.move_to(step)
 
     def _print_progress(self, now_s: float) -> None:

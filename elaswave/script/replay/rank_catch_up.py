@@ -102,7 +102,9 @@ class RankCatchUp:
         places by itself.
         """
         loop = self._loop
-        is_between_steps = loop.status.is_between_steps or (loop.status.is_computing and not loop.kind.is_of_framework)
+        is_between_steps = loop.status.is_between_steps or (
+            loop.status.is_computing and not loop.status.kind.is_of_framework
+        )
         return [
             loop.ranks.snapshots.point and [*loop.ranks.snapshots.point],
             "" if is_between_steps else loop.replay.unfinished_events(),
@@ -111,14 +113,14 @@ class RankCatchUp:
     def place_of_wait(self) -> dict[str, Any]:
         """Return what a replacement needs besides the state, to join at the place where the survivors wait."""
         loop = self._loop
-        is_in_tail = loop.present_step is not None and not loop.status.is_computing
+        is_in_tail = loop.status.present_step is not None and not loop.status.is_computing
         return {
             "is_in_pass": loop.status.is_computing,
             "log": loop.collectives.log() if loop.status.is_computing else [],
             "buffers": loop.buffers.start_values() if loop.status.is_computing else None,
             "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
             "copies": loop.ranks.step_copies.of_safe_point(),
-            "trackers": loop.trackers.run_ids,
+            "trackers": loop.reports.trackers.run_ids,
             "exponents": loop.gradients.exponents,
         }
 
@@ -131,13 +133,13 @@ class RankCatchUp:
 
     @property
     def _step(self) -> int:
-        step = self._loop.present_step
+        step = self._loop.status.present_step
         return self._loop.member.step + 1 if step is None else step.number
 
     @property
     def goes_live_in_pass(self) -> bool:
         """Whether the safe point is the end of the framework's pass that this replacement replays."""
-        return self._loop.kind.is_of_framework and self._is_safe_point(Meeting.REDUCTION)
+        return self._loop.status.kind.is_of_framework and self._is_safe_point(Meeting.REDUCTION)
 
     def _is_safe_point(self, meeting: Meeting) -> bool:
         """Return whether the meeting at the present place of the replay is the safe point, and lies ahead."""
@@ -186,7 +188,7 @@ class RankCatchUp:
         """
         if self.is_past_safe_point and not self._has_evaluated:
             self._has_evaluated = True
-            if self._loop.is_in_step:
+            if self._loop.status.is_in_step:
                 self._fetch_values(CatchUpStage.BEFORE_EVALUATION)
                 self._loop.replay.resume()
 
@@ -234,7 +236,7 @@ class RankCatchUp:
             event = replay.peek(can_join=True)
             self._operand = None
             if event is None:
-                loop.entry.end_replay()
+                loop.boundaries.entry.end_replay()
                 return True
         if event is not None and event.kind == ReplayKind.SHRINKING:
             replay.take(ReplayKind.SHRINKING)
@@ -248,7 +250,7 @@ class RankCatchUp:
         """
         loop = self._loop
         paths = {*package["changed"], *package["differing"]}
-        if loop.kind.is_of_framework:  # its functions within a step hold this rank's batch
+        if loop.status.kind.is_of_framework:  # its functions within a step hold this rank's batch
             paths.update(loop.script.inner_functions())
         elif self._operand is not None:  # the framework's functions around the collective hold this rank's operands
             paths.update(dict(takewhile(lambda pair: not has_variables_of_script(pair[1]), running_frames())))
@@ -264,7 +266,7 @@ class RankCatchUp:
         """
         loop = self._loop
         snapshots = loop.ranks.snapshots
-        if not (loop.kind.is_of_framework and self.is_past_safe_point):
+        if not (loop.status.kind.is_of_framework and self.is_past_safe_point):
             yield
             return
         values = snapshots.present_values()
@@ -289,7 +291,9 @@ class RankCatchUp:
         self._package = package
         self._results = deque(package["results"])
         self._norms = [*package["norms"]]
-        self._has_passed_update = loop.kind.is_of_framework  # its survivors keep no values from before the update
+        self._has_passed_update = (
+            loop.status.kind.is_of_framework
+        )  # its survivors keep no values from before the update
         self._has_evaluated = False
         loop.gradients.resume(place["exponents"])  # the script may write a checkpoint before it joins
         self._take_gradients(place)
@@ -300,8 +304,8 @@ class RankCatchUp:
         write_sandbox.end()
         if loop.ranks.own == 0 and successor.is_successor():
             write_sandbox.move_to_ends()
-        loop.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
-        reads_gradients = loop.kind.reads_gradients or not loop.kind.is_of_framework
+        loop.reports.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
+        reads_gradients = loop.status.kind.reads_gradients or not loop.status.kind.is_of_framework
         if self._point is not None and self._point.meeting == Meeting.REDUCTION and reads_gradients:
             loop.ranks.step_copies.take(place["copies"], self._step)
 
@@ -343,7 +347,7 @@ class RankCatchUp:
         The script may have computed them from the gradients since the safe point, and the survivors had the true ones.
         """
         loop = self._loop
-        if not self.is_past_safe_point or self._has_passed_update or not loop.is_in_step:
+        if not self.is_past_safe_point or self._has_passed_update or not loop.status.is_in_step:
             return
         self._has_passed_update = True
         if loop.ranks.step_copies.are_in_use and not self._package["is_shared_proven"]:
@@ -374,7 +378,7 @@ class RankCatchUp:
         snapshots = loop.ranks.snapshots
         alike_so_far = snapshots.changed_paths() - {*package["differing"]}
         if paths := snapshots.paths_unlike(values_of(as_bytes(package["at_wait"])), alike_so_far):
-            step = loop.member.step + int(loop.is_in_step)
+            step = loop.member.step + int(loop.status.is_in_step)
             worker_log.warning(UNLIKE.format(rank=loop.ranks.own, paths=format_paths(sorted(paths)), step=step))
 
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
@@ -385,7 +389,11 @@ class RankCatchUp:
         loop = self._loop
         if not self.is_past_safe_point:
             self._take_values(package)
-        elif self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS and not loop.kind.is_of_framework:
+        elif (
+            self._point is not None
+            and self._point.meeting != Meeting.BETWEEN_STEPS
+            and not loop.status.kind.is_of_framework
+        ):
             self._name_unlike(package)
             self.before_update()
         loop.ranks.snapshots.adopt(self._point, package)
@@ -397,8 +405,8 @@ class RankCatchUp:
         as_successor.note_joined()
         self._package = {}
         self.abandon()
-        if loop.kind.is_of_framework and loop.present_step is not None:
-            loop.after_handover()
+        if loop.status.kind.is_of_framework and loop.status.present_step is not None:
+            loop.adapter.after_handover()
         elif place["is_in_pass"]:
             self.stage = CatchUpStage.BEFORE_PASS
 

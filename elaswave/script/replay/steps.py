@@ -22,9 +22,11 @@ from elaswave.script.kept import clear_gradients, is_sharded
 from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
-from elaswave.script.replay.inspection import SkippedSteps
+from elaswave.script.replay.fallback import Fallback
+from elaswave.script.replay.inspection import Inspector, SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
+from elaswave.script.replay.verification import Verification
 from elaswave.script.variables.objects import is_of_product
 from elaswave.state import rng_resharding
 
@@ -39,12 +41,18 @@ class ReplayedSteps:
     """Offers the script the steps of the journal, with stand-in batches and the recorded results.
 
     Attributes:
+        inspector: finds the steps that a replay can skip.
+        fallback: starts a new process if a replay has gone wrong.
+        verification: checks the replay of a resumed run.
         needs_batches: a framework's loop over batches runs code of the script, which may need to have run in every
             step.
     """
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
+        self.inspector = Inspector(loop)
+        self.fallback = Fallback(loop.member, loop.workers, loop.replay, lambda: loop.status.present_step is not None)
+        self.verification = Verification(loop.member, loop.workers, loop.replay, loop.status, self.fallback)
         self.needs_batches = True
         self._batch: Any = NO_BATCH
         self._probes = CountingProbe(loop.script.reachable_objects)
@@ -101,7 +109,7 @@ class ReplayedSteps:
         else:
             replay.take(ReplayKind.SKIP)
             replay.num_skipped += skipped.step - loop.member.step
-            loop.inspector.apply(skipped, has_own_start=last_done > 0)
+            self.inspector.apply(skipped, has_own_start=last_done > 0)
 
     def report(self) -> None:
         """Record how many steps were replayed in a `Replayed` event, when the replay is over."""
@@ -149,7 +157,7 @@ class ReplayedSteps:
             return False
         if kind != ReplayKind.LOOP:
             return True
-        return values["index"] < loop.status.index or (values["epoch"] or 0) < loop.request.first_epoch
+        return values["index"] < loop.status.index or (values["epoch"] or 0) < loop.data.request.first_epoch
 
     def _is_at(self, beginning: Mapping[str, Any]) -> bool:
         """Return whether the script's first loop starts at the same later epoch as a loop that the journal has.
@@ -159,8 +167,8 @@ class ReplayedSteps:
         loop = self._loop
         return (
             not loop.replay.has_replayed
-            and loop.request.first_epoch > 0
-            and beginning["epoch"] == loop.request.first_epoch
+            and loop.data.request.first_epoch > 0
+            and beginning["epoch"] == loop.data.request.first_epoch
         )
 
     def _offer(
@@ -183,7 +191,7 @@ class ReplayedSteps:
             self._prepare_memory()
         self._num_steps += 1
         loop.member.replayed_size = size
-        loop.batches.begin_epoch(epoch)
+        loop.data.batches.begin_epoch(epoch)
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
         loop.seed_generators(number, BEFORE_BATCHES)
         yield from loop.offer(step)
@@ -208,7 +216,7 @@ class ReplayedSteps:
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
-            is_epoch_over = step.ends_epoch and not loop.batches.stream  # which a later loop may read on
+            is_epoch_over = step.ends_epoch and not loop.data.batches.stream  # which a later loop may read on
             loop.move_to(step.number, next_batch=(step.epoch + 1, 0) if is_epoch_over else step._next_batch)
             loop.member.loss = step.means.get("loss", math.nan)
 
@@ -239,7 +247,7 @@ class ReplayedSteps:
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
         loop.engine.after_batches()
-        if loop.kind.reads_gradients:
+        if loop.status.kind.reads_gradients:
             loop.ranks.step_copies.after_backward()
         replay.resume()
 
@@ -280,13 +288,13 @@ class ReplayedSteps:
         loop = self._loop
         if self._batch is NO_BATCH:
             loop.replay.shortcuts.end()
-            self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
+            self._batch = loop.once.stand_in(lambda: loop.data.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
         batch = self._batch
-        if loop.ranks.catch_up.goes_live_in_pass and not loop.batches.stream:
+        if loop.ranks.catch_up.goes_live_in_pass and not loop.data.batches.stream:
             own_numbers = step.batches[loop.ranks.own :: loop.ranks.size] or step.batches
-            batch = loop.batches.get_without_processes((step.epoch, own_numbers[-1]))
-        stride = loop.kind.data_ranks if loop.script.is_batchwise else len(step.batches)
+            batch = loop.data.batches.get_without_processes((step.epoch, own_numbers[-1]))
+        stride = loop.status.kind.data_ranks if loop.script.is_batchwise else len(step.batches)
         try:
             for number in range(0, len(step.batches), stride):
                 loop.assignment.current = number

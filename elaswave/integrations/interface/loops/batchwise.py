@@ -260,13 +260,13 @@ class BatchwiseTraining:
         loop.script.is_batchwise = True
         loop.script.note_held(self.held)
         self.held = []
-        loop.may_run_ahead = False  # the script's own loop can't go back by a step
+        loop.adapter.may_run_ahead = False  # the script's own loop can't go back by a step
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
         dealt = self.dealt_out(loader, workers)
         is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
         others = [other for other in self.loaders if other.loader is not of_script]
-        loop.kind = LoopKind(
+        loop.status.kind = LoopKind(
             driver=Driver.PREPARED_LOADER,
             world_size=launched.initial_workers(),
             data_ranks=workers,
@@ -277,7 +277,7 @@ class BatchwiseTraining:
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
             loads_by_rank=self.reading.is_by_rank,
         )
-        loop.corrections = corrections.Corrections(
+        loop.adapter.corrections = corrections.Corrections(
             changes=self._changes_for(of_script, limit),
             world_changes=[*data_parallel.world_changes(workers), *self.position.size.changes],
             evaluates=loop.engine.computes_alone and bool(others),

@@ -88,7 +88,7 @@ class TrainingPosition:
         self.size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)
         loop = loop_for_kept_models(training.job)
         loop.gradients.resume(state["exponents"])
-        loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
+        loop.reports.trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
 
 def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:

@@ -54,7 +54,9 @@ class LastStep:
         loop = self._loop
         if not (this_worker.is_unedited and loop.ranks.are_several and loop.engine.has_whole_state):
             return
-        if loop.member.step < loop.epochs.last_step:  # the script has stopped early, and a resumed run would train on
+        if (
+            loop.member.step < loop.data.epochs.last_step
+        ):  # the script has stopped early, and a resumed run would train on
             return
         group = loop.workers.group
         snapshots = loop.ranks.snapshots
@@ -94,7 +96,7 @@ class LastStep:
         try:
             self._load(self._trained)
             if not self.script_state or loop.kept.digest() == self._digest:
-                loop.saver.save()
+                loop.checkpointing.saver.save()
         finally:
             self._load(present)
 
@@ -123,7 +125,7 @@ def restart_from_last_step(loop: "Loop | None", why: str, gather: Callable[[Any]
     if loop is None or remedy is not Remedy.RESTART:
         return
     if worker_ids[0] == loop.workers.own_id:
-        loop.late_refusal.write_checkpoint()
+        loop.checkpointing.late_refusal.write_checkpoint()
     gather("waits for the checkpoint")
     if all(gather(loop.member.restart.finds_last_step)):
         loop.member.restart.go_back(why + RUNS_AGAIN, error_after_saving(loop.member, why))
@@ -138,4 +140,4 @@ def _can_restart(loop: "Loop") -> bool:
     """Return whether a restart can begin from the last step, and need not repeat an earlier training of the script."""
     member = loop.member
     has_earlier_ones = member.checkpoints.are_on or not member.training_index
-    return bool(loop.last_step.script_state) and has_earlier_ones and member.restart.is_possible
+    return bool(loop.checkpointing.last_step.script_state) and has_earlier_ones and member.restart.is_possible

@@ -48,7 +48,7 @@ def _position(loop: "Loop") -> dict[str, Any]:
 
     The present step counts as done once all its batches are computed.
     """
-    step = loop.present_step
+    step = loop.status.present_step
     is_computed = step is not None and step.whole
     return {
         "loop": loop.status.index,
@@ -56,9 +56,9 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "step": step.number if step and is_computed else loop.member.step,
         "place": step._next_batch if step and is_computed else loop.cursor.next_batch,
         "seed": loop.cursor.seed,
-        "stream": loop.batches.stream and loop.batches.stream.bookmarks,
+        "stream": loop.data.batches.stream and loop.data.batches.stream.bookmarks,
         **corrections.marks(*loop.cursor.first_epochs),
-        **corrections.data_marks(loop.kind),
+        **corrections.data_marks(loop.status.kind),
         corrections.AVERAGES_KEY: loop.cursor.averages_statistics,
         **loop.gradients.marks(),
         **loop.kernels.marks(),

@@ -114,7 +114,7 @@ class LateRefusal:
             (folder / FAILED_FILE).touch()
         if loop.member.has_finished or self._ends_job(error):
             self._save_last(folder)
-        elif this_worker.is_main and loop.present_step is None and loop.engine.computes_alone:
+        elif this_worker.is_main and loop.status.present_step is None and loop.engine.computes_alone:
             # Behind a loop the others may end the job without repeating what has failed here.
             self._save_share(folder, is_first=_create(self._saved_file(folder)))
 
@@ -167,7 +167,7 @@ class LateRefusal:
             self._collect_variables(folder, is_first=is_first)
         if not engine.computes_alone and not member.has_finished:  # each has a snapshot of its shard
             engine.forget_pending_step()
-            self._loop.move_to(self._loop.saver.step)
+            self._loop.move_to(self._loop.checkpointing.saver.step)
             self._save_checkpoint("")
         elif is_first and engine.has_whole_state:
             try:
@@ -192,7 +192,7 @@ class LateRefusal:
         A replicated state has no snapshot, so the step counts if it has changed the weights.
         """
         loop = self._loop
-        step = loop.present_step
+        step = loop.status.present_step
         if step is None:
             return ""
         if not (step.whole and loop.has_updated_in_step):
@@ -208,7 +208,7 @@ class LateRefusal:
         self._is_done = True
         checkpoints = self._loop.member.checkpoints
         checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # no pruning of older ones
-        self._loop.last_step.save()
+        self._loop.checkpointing.last_step.save()
 
     def _save_checkpoint(self, caveat: str) -> None:
         """Write the last checkpoint, and log the command that resumes from it.

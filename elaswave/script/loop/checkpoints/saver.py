@@ -31,6 +31,8 @@ from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
 from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
 from elaswave.script.legacy.older_runs import check_step_size
+from elaswave.script.loop.checkpoints.last_step import LastStep
+from elaswave.script.loop.checkpoints.refusals import LateRefusal
 from elaswave.script.loop.checkpoints.state import inherit_script_state
 from elaswave.script.replay.verification import read_reference
 from elaswave.state import state_copies
@@ -49,54 +51,81 @@ SEED_SETTING = "torch.manual_seed"
 COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
 
 
-def save_if_due(loop: "Loop") -> None:
-    """Save a checkpoint after a step if one is due, and let the check of resumed runs record the step."""
-    loop.verification.record(is_noisy=loop.gradients.is_noisy)
-    if loop.member.checkpoints.is_due(loop.member.step):
-        loop.verification.note_checkpoint()
-        save_step(loop)
+class Checkpointing:
+    """Decides when a loop saves a checkpoint, and holds what a resumed run has read from one.
 
-
-def save_step(loop: "Loop") -> None:
-    """Save a checkpoint of the last step, on all workers with the state.
-
-    A missing rank has not ended the step, so the checkpoint is then put off until its replacement has joined.
+    Attributes:
+        saver: writes and reads the checkpoints; the engine sets it.
+        last_step: keeps what the checkpoint of a finished training needs.
+        late_refusal: saves when a refusal or an error of the script ends the job.
+        loaded_state: the state in the checkpoint that an initial worker has read, until the loop that it belongs to has
+            begun.
+        inherited_script_state: the script's own values in that checkpoint, kept for as long.
+        older_batches_per_step: the batches per step of a checkpoint that doesn't name its next batch; 0 if that is
+            unknown.
     """
 
-    def attempt() -> None:
-        loop.ranks.owes_checkpoint = bool(loop.ranks.missing)
-        if loop.ranks.owes_checkpoint:
-            return
-        if loop.saver.in_background:
-            _write_state(loop, lambda: loop.saver.start_saving(loop.status.weights_digest))
-        else:
-            _save_now(loop)
+    saver: "StateSaver"
 
-    loop.workers.run_together(attempt)
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.last_step = LastStep(loop)
+        self.late_refusal = LateRefusal(loop)
+        self.loaded_state: Mapping[str, Any] | None = None
+        self.inherited_script_state: Mapping[str, Any] = {}
+        self.older_batches_per_step = 0
 
+    def save_if_due(self) -> None:
+        """Save a checkpoint after a step if one is due, and let the check of resumed runs record the step."""
+        loop = self._loop
+        loop.replayed.verification.record(is_noisy=loop.gradients.is_noisy)
+        if loop.member.checkpoints.is_due(loop.member.step):
+            loop.replayed.verification.note_checkpoint()
+            self.save_step()
 
-def save_last(loop: "Loop") -> None:
-    """Save the state when no further step follows, if checkpoints are on and it is not saved yet."""
-    if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, loop.saver.timeout_s):
-        _save_now(loop)
-    loop.member.ownership.check()
-    if loop.workers.is_first:
-        loop.member.checkpoints.drop_older()
+    def save_step(self) -> None:
+        """Save a checkpoint of the last step, on all workers with the state.
 
+        A missing rank has not ended the step, so the checkpoint is then put off until its replacement has joined.
+        """
+        loop = self._loop
 
-def _save_now(loop: "Loop") -> None:
-    _write_state(loop, loop.saver.write_last_step)
-    loop.saver.finish_saves(loop.workers.group)
+        def attempt() -> None:
+            loop.ranks.owes_checkpoint = bool(loop.ranks.missing)
+            if loop.ranks.owes_checkpoint:
+                return
+            if self.saver.in_background:
+                self._write_state(lambda: self.saver.start_saving(loop.status.weights_digest))
+            else:
+                self._save_now()
 
+        loop.workers.run_together(attempt)
 
-def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
-    """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints. Collective."""
-    if loop.ranks.are_several and not loop.ranks.is_waiting:
-        loop.ranks.snapshots.collect()
-    loop.ranks.sharded.collect()
-    with loop.engine.whole_state():
-        if loop.engine.writes_checkpoints:
-            write()
+    def save_last(self) -> None:
+        """Save the state when no further step follows, if checkpoints are on and it is not saved yet."""
+        loop = self._loop
+        if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, self.saver.timeout_s):
+            self._save_now()
+        loop.member.ownership.check()
+        if loop.workers.is_first:
+            loop.member.checkpoints.drop_older()
+
+    def _save_now(self) -> None:
+        self._write_state(self.saver.write_last_step)
+        self.saver.finish_saves(self._loop.workers.group)
+
+    def _write_state(self, write: Callable[[], None]) -> None:
+        """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints.
+
+        Collective.
+        """
+        loop = self._loop
+        if loop.ranks.are_several and not loop.ranks.is_waiting:
+            loop.ranks.snapshots.collect()
+        loop.ranks.sharded.collect()
+        with loop.engine.whole_state():
+            if loop.engine.writes_checkpoints:
+                write()
 
 
 def try_folders(loop: "Loop", group: Group | None) -> None:
@@ -104,7 +133,7 @@ def try_folders(loop: "Loop", group: Group | None) -> None:
 
     All members of the group call this; raises ConfigError.
     """
-    writes = loop.workers.has_state and loop.engine.writes_checkpoints and loop.saver.has_part
+    writes = loop.workers.has_state and loop.engine.writes_checkpoints and loop.checkpointing.saver.has_part
     loop.member.folder_trial.run(group, writes=writes)
 
 
@@ -114,23 +143,23 @@ def start_training(loop: "Loop") -> int:
     Returns the index of the loop that the state belongs to.
     """
     training = loop.member.config.training
-    loop.saver.informs_user = loop.workers.is_first
-    loop.checkpoint_state = loop.saver.resume(
+    loop.checkpointing.saver.informs_user = loop.workers.is_first
+    loop.checkpointing.loaded_state = loop.checkpointing.saver.resume(
         loop.cursor.script_seed,
         None if loop.engine.computes_alone else loop.workers.group,
-        is_reviewed=loop.rechecks.referee.going_back.search is not None,
+        is_reviewed=loop.checks.rechecks.referee.going_back.search is not None,
     )
     check_step_size(loop)
     loop.status.is_initial_worker = True
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
         loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
-    if loop.checkpoint_state is None:
+    if loop.checkpointing.loaded_state is None:
         return loop.status.index
-    if loop.status.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.status.first_index:
+    if loop.status.has_skipped_epochs and loop.checkpointing.loaded_state["loop"] != loop.status.first_index:
         why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
         raise ConfigError(RESUME_SETTING, str(loop.member.checkpoints.origin), why)
-    inherit_script_state(loop, loop.checkpoint_state)
-    return loop.checkpoint_state["loop"]
+    inherit_script_state(loop, loop.checkpointing.loaded_state)
+    return loop.checkpointing.loaded_state["loop"]
 
 
 def loop_to_resume(loop: "Loop") -> int:
@@ -138,7 +167,7 @@ def loop_to_resume(loop: "Loop") -> int:
 
     The data isn't known yet at this point.
     """
-    origin = _origin_by_model(loop, loop.saver.damage_of)
+    origin = _origin_by_model(loop, loop.checkpointing.saver.damage_of)
     return 0 if origin is None else kept_file.loop_index_of(origin)
 
 

@@ -55,16 +55,16 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
         **corrections.marks(*loop.cursor.first_epochs),
-        **corrections.data_marks(loop.kind),
+        **corrections.data_marks(loop.status.kind),
         corrections.AVERAGES_KEY: loop.cursor.averages_statistics,
         **loop.gradients.marks(),
         **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
         "saved": loop.member.checkpoints.saved_step,
-        "stream": loop.batches.stream and loop.batches.stream.bookmarks,
-        "order": loop.batches.stored_order(),
-        "trackers": loop.trackers.run_ids,
+        "stream": loop.data.batches.stream and loop.data.batches.stream.bookmarks,
+        "order": loop.data.batches.stored_order(),
+        "trackers": loop.reports.trackers.run_ids,
         "beside": loop.kept.extra_state(),
         "kept": loop.kept.states(),
         "files": loop.files.state(),
@@ -80,7 +80,7 @@ def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
     )
     adopt_corrections(loop, state)
     if loop.cursor.next_batch is not None:  # before the script's values arrive, which have what that call has changed
-        loop.batches.begin_epoch(loop.cursor.next_batch[0])
+        loop.data.batches.begin_epoch(loop.cursor.next_batch[0])
 
 
 def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
@@ -99,8 +99,10 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     )
     if (averages := corrections.averages_statistics(saved)) != loop.cursor.averages_statistics:
         loop.move_to(loop.member.step, averages_statistics=averages)
-        loop.entry.sort_buffers()
-    if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, loop.kind, has_zero=loop.has_zero)):
+        loop.boundaries.entry.sort_buffers()
+    if loop.workers.is_first and (
+        notice := loop.adapter.corrections.notice_for(saved, loop.status.kind, has_zero=loop.adapter.has_zero)
+    ):
         worker_log.warning(notice)
     if loop.workers.is_first and (notice := past_faults.notice_for(corrections.revision_of(saved), _traits_of(loop))):
         worker_log.warning(notice)
@@ -108,10 +110,10 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
 
 def _traits_of(loop: "Loop") -> list[Trait]:
     """Return which kinds of run this is, to choose the corrected faults that a resumed run is warned of."""
-    has_ranks = loop.kind.world_size > 1
+    has_ranks = loop.status.kind.world_size > 1
     applies = {
         Trait.FRAMEWORK: has_ranks,
-        Trait.SCRIPT_LOOP: has_ranks and loop.kind.driver is Driver.PREPARED_LOADER,
+        Trait.SCRIPT_LOOP: has_ranks and loop.status.kind.driver is Driver.PREPARED_LOADER,
         Trait.SHARDED: not loop.engine.computes_alone,
     }
     return [trait for trait in Trait if applies[trait]]
@@ -121,13 +123,13 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     """Continue with what `state_of` has returned. Older checkpoints lack some keys."""
     choose_denormals(loop.member, Denormals(state.get("denormals", Denormals.KEEP)))
     adopt_position(loop, state)
-    loop.older_batches_per_step = state.get("per_step", 0)
+    loop.checkpointing.older_batches_per_step = state.get("per_step", 0)
     loop.kept.load_extra_state(state.get("beside"))
     loop.kept.load(state["kept"])
     loop.carried_gradients.load(state)
     loop.gradients.resume(state["exponents"])
-    loop.batches.resume(state)
-    loop.trackers.resume(state.get("trackers", {}), logs=loop.is_main)
+    loop.data.batches.resume(state)
+    loop.reports.trackers.resume(state.get("trackers", {}), logs=loop.is_main)
     loop.files.load(state.get("files"))
     loop.status.weight_digests = Digests()
     loop.engine.num_shared = len(loop.kept.objects)
@@ -154,9 +156,9 @@ def _whole_script_state(loop: "Loop", *, at_safe_point: bool) -> dict[str, Any]:
     if (at_safe_point or is_ahead) and values is not None:
         of_ranks = {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths}
         values = without_paths(values, of_ranks, but_for=loop.script.own_values.too_large)
-    return loop.replay.stored((lambda: None) if is_ahead else loop.inspector.skip_to_here) | {
+    return loop.replay.stored((lambda: None) if is_ahead else loop.replayed.inspector.skip_to_here) | {
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
-        "causes": dict(loop.inspector.causes),
+        "causes": dict(loop.replayed.inspector.causes),
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
         "of_first_rank": [] if ranks.snapshots.for_checkpoint else sorted(ranks.snapshots.differing),
@@ -171,22 +173,22 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     `checkpoint` has at least the entries about the script; `restore_script_state` sets the variables.
     """
     inherited = {name: checkpoint.get(name) for name in INHERITED}
-    loop.inherited_script_state = inherited
+    loop.checkpointing.inherited_script_state = inherited
     loop.script.changes.skipped_paths.update(inherited["skipped_paths"] or ())
-    loop.verification.reference = inherited["next_step"]
-    knows_place = loop.status.first_index or loop.request.after or loop.request.first_epoch
+    loop.replayed.verification.reference = inherited["next_step"]
+    knows_place = loop.status.first_index or loop.data.request.after or loop.data.request.first_epoch
     if checkpoint.get("loop") and loop.workers.is_first and not (loop.member.restart.request or knows_place):
         for path in islice(filter(write_sandbox.file_history.has_read, inherited["written"] or ()), 1):
             worker_log.warning(RESUMES_TWICE.format(path=path))
     loop.replay.inherit(inherited)
     if loop.replay.has_inherited:
-        loop.inspector.causes |= Counter(inherited["causes"] or {})
+        loop.replayed.inspector.causes |= Counter(inherited["causes"] or {})
 
 
 def restore_script_state(loop: "Loop") -> None:
     """Give the script of a resumed run its variables, once it has come to the place of its checkpoint."""
-    inherited = loop.inherited_script_state
-    loop.inherited_script_state = {}
+    inherited = loop.checkpointing.inherited_script_state
+    loop.checkpointing.inherited_script_state = {}
     if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
         causes = format_paths(inherited["causes"])
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
@@ -204,7 +206,7 @@ def restore_script_state(loop: "Loop") -> None:
         worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
     size, of_ranks = inherited.get("ranks") or (0, {})
     if older := inherited.get("framework_ranks"):
-        size, of_ranks = loop.kind.world_size, older_checkpoints.variables_by_rank(*older)
+        size, of_ranks = loop.status.kind.world_size, older_checkpoints.variables_by_rank(*older)
     if of_ranks and size in (loop.ranks.size, loop.ranks.sharded.size):
         loop.ranks.snapshots.for_checkpoint = _by_view_rank(loop, of_ranks) if size == loop.ranks.size else of_ranks
         if size == loop.ranks.size or loop.ranks.sharded.are_complete:  # otherwise when the missing ranks have come

@@ -98,7 +98,7 @@ class Rechecks:
 
         It can't if it has only its own part of the data, or if experts mix the gradients of their group's batches.
         """
-        stream = self._loop.batches.stream
+        stream = self._loop.data.batches.stream
         return (stream is None or stream.is_read_by_all) and self._loop.assignment.batches_at_once == 1
 
     @property
@@ -130,7 +130,7 @@ class Rechecks:
         if (of_newcomers := self._checks_of_newcomers(step, num_batches)) is not None:
             return of_newcomers
         # Only the first batch of a rank has gradients of its own, and depends on no hook between batches.
-        if not (size := ranks.whole or min(self._loop.kind.ranks_in_round, self._num_teams)):
+        if not (size := ranks.whole or min(self._loop.status.kind.ranks_in_round, self._num_teams)):
             return checks
         return replace(checks, batches=tuple(number and number % size for number in checks.batches))
 
@@ -151,7 +151,7 @@ class Rechecks:
         first = ids.index(loop.workers.own_id) - loop.assignment.turn
         newcomers = docket.newcomers_in(step)
         new_turns = {(index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers}
-        num_owners = min(len(ids), num_batches, loop.ranks.whole or loop.kind.ranks_in_round or num_batches)
+        num_owners = min(len(ids), num_batches, loop.ranks.whole or loop.status.kind.ranks_in_round or num_batches)
         if new_turns >= {*range(num_owners)} or (len(new_turns) > 1 and not loop.engine.computes_alone):
             return None
         return checks_of_newcomers(new_turns, num_owners, len(ids))
@@ -168,7 +168,7 @@ class Rechecks:
         ranks = loop.ranks
         if loop.collectives.are_called and loop.script.is_batchwise:
             return False
-        if loop.kind.is_of_framework:
+        if loop.status.kind.is_of_framework:
             is_wanted = self.referee.is_asked_for or self.referee.docket.newcomers_in(loop.member.step + 1)
             return bool(is_wanted) or not (ranks.are_own and this_worker.is_unedited)
         return not ranks.are_own or (
@@ -309,7 +309,7 @@ class Rechecks:
         digests = {state["weights"] for state in states} - {""}
         if len(digests) == 1:
             return self.referee.rule_on_weights(loop.workers, int(digests.pop(), 16))
-        if not digests or not self.referee.share or (wrong := loop.comparison.find_wrong_update(states)) is None:
+        if not digests or not self.referee.share or (wrong := loop.checks.comparison.find_wrong_update(states)) is None:
             return None
         worker_id, parameter = wrong
         verdict = Verdict(Cause.PROCESSOR, (worker_id,))
@@ -429,7 +429,7 @@ class Rechecks:
     @property
     def checks_updates(self) -> bool:
         """Whether an optimizer's step is checked now; before the batches, workers needn't know the same checks."""
-        step = self._loop.present_step
+        step = self._loop.status.present_step
         return self._checks is not NO_CHECKS and self.referee.share > 0 and step is not None and step.whole
 
     def refuse_update(self, suspects: tuple[str, ...], step: int) -> None:

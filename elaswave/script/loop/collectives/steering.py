@@ -121,7 +121,7 @@ class Steering:
             self._behind_training = site
             return ""
         self.finding = self.finding or str(site)
-        if loop.boundaries.lacks_ranks:
+        if loop.ranks.lack_workers:
             raise self._refusal(site)
         return WEIGHTS_MAY_DIFFER.format(steers=site)
 
@@ -135,22 +135,22 @@ class Steering:
 
         Such a result was tolerated only because no further step seemed to follow.
         """
-        if not self._loop.boundaries.lacks_ranks:
+        if not self._loop.ranks.lack_workers:
             self._last_complete_step = self._loop.member.step
         elif self._behind_training is not None:
             raise self._refusal(self._behind_training)
 
     def _refusal(self, site: Site) -> NotElastic:
-        remedy = RESUME_WITH_ALL.format(size=self._loop.kind.world_size, step=self._last_complete_step)
+        remedy = RESUME_WITH_ALL.format(size=self._loop.status.kind.world_size, step=self._last_complete_step)
         return NotElastic("a collective", site.call, LACKS_RANK.format(escape=site.escape), remedy)
 
     def _may_train_on(self, frame: FrameType | None) -> bool:
         """Return whether the script is within its training loop, or within a loop around that."""
         loop = self._loop
-        if loop.is_in_step or frame is None:
+        if loop.status.is_in_step or frame is None:
             return True
-        if loop.kind.is_of_framework or not (loop.ranks.size or loop.ranks.sharded.size):
-            return loop.member.step < loop.epochs.last_step and not loop.status.is_left
+        if loop.status.kind.is_of_framework or not (loop.ranks.size or loop.ranks.sharded.size):
+            return loop.member.step < loop.data.epochs.last_step and not loop.status.is_left
         for caller in stack_from(frame):
             if (scope := scope_of(caller.f_code)) is not None and scope.loops_around(caller.f_lineno):
                 return True

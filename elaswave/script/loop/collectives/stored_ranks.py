@@ -67,7 +67,7 @@ class StoredRanks:
         if paths := set[str].intersection(*({*(report or ())} for report in reports)):
             ranks = self._loop.ranks
             refusal = NotElastic("the attribute", min(paths), *STORED_RANK)
-            keeps_ranks = (ranks.size or ranks.sharded.size) and not self._loop.kind.is_of_framework
+            keeps_ranks = (ranks.size or ranks.sharded.size) and not self._loop.status.kind.is_of_framework
             if this_worker.is_unedited and this_worker.may_fall_back and not keeps_ranks:
                 raise refusal
             if self._loop.workers.is_first:

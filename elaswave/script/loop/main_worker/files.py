@@ -131,7 +131,7 @@ class Files:
         if value is None:
             if not self._loop.is_catching_up:
                 self._due_checkpoints.append(path)  # the state includes what the script still does in this step
-                if not self._loop.is_in_step:
+                if not self._loop.status.is_in_step:
                     self.write_due()
         elif self._loop.is_catching_up:
             if not self._loop.status.step_is_abandoned:
@@ -159,7 +159,7 @@ class Files:
             why = "the state is sharded, and the job has ended; call it within `with ew.join() as job:`"
             raise ConfigError("job.save", str(path), why)
         if loop.workers.has_state or as_successor.is_main:  # a new worker has only followed the script
-            write = loop.saver.write if value is None else partial(self._save_value, value=value)
+            write = loop.checkpointing.saver.write if value is None else partial(self._save_value, value=value)
             outside.save(self._in_substitute_folder(path), write)
 
     def _save_value(self, path: Path, value: Any) -> None:
@@ -272,7 +272,7 @@ class Files:
         due = self._due_checkpoints
         self._due_checkpoints = []
         for path in due:
-            self._write(path, self._loop.saver.write, is_checkpoint=True)
+            self._write(path, self._loop.checkpointing.saver.write, is_checkpoint=True)
 
     def _write(self, path: Path, write: Callable[[Path], None], *, is_checkpoint: bool = False) -> Path | None:
         """Let the first worker write a file, or the next one if that is lost; returns where it is, once it exists.

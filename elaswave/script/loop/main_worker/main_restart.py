@@ -74,7 +74,7 @@ class MainRestart:
         restart loses nothing.
         """
         member = loop.member
-        if loop.engine.computes_alone or loop.is_in_step or not (loop.is_main and self._has_skipped_setup):
+        if loop.engine.computes_alone or loop.status.is_in_step or not (loop.is_main and self._has_skipped_setup):
             return False
         view = member.client.newest_view
         if not member.restart.is_possible or member.client.is_leaving:
@@ -111,9 +111,9 @@ class MainRestart:
 
         The script may rely on that task from there on. `activity` describes the call. Raises PeerLost.
         """
-        if loop.engine.computes_alone or loop.is_in_step or (view := loop.member.view) is None:
+        if loop.engine.computes_alone or loop.status.is_in_step or (view := loop.member.view) is None:
             return
-        may_lack_main = view.successor is not None or loop.boundaries.lacks_ranks  # the same on all
+        may_lack_main = view.successor is not None or loop.ranks.lack_workers  # the same on all
         if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
             self._restart_sharded(loop)
 
@@ -134,7 +134,7 @@ class MainRestart:
         is_due = is_due and not (needs_all and review.why_over)
         if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
             ranks.snapshots.collect(at_safe_point=True)
-            caveat = loop.late_refusal.close_open_step()
+            caveat = loop.checkpointing.late_refusal.close_open_step()
             with suppress(PeerLost):
                 self._restart(loop, caveat)
             raise _error_of(loop, caveat)  # the pass is undone, and can't go on
@@ -146,7 +146,7 @@ class MainRestart:
         """
         member = loop.member
         if loop.engine.has_whole_state and not member.has_stopped:
-            loop.late_refusal.write_checkpoint()
+            loop.checkpointing.late_refusal.write_checkpoint()
             if member.restart.finds_last_step:
                 error = _error_of(loop, BEHIND_LOOP)
                 worker_log.error(str(error))  # the agent of a finished job names only its first failure
@@ -164,7 +164,7 @@ class MainRestart:
         if not loop.engine.computes_alone:
             self._restart_sharded(loop)
         if loop.workers.is_first and member.step:
-            loop.saver.save()
+            loop.checkpointing.saver.save()
         num_coming = member.restart.agree_on_coming(group)  # also waits for the checkpoint
         finding = gather_json(group, member.restart.finds_last_step)
         if not any(finding):
@@ -172,7 +172,7 @@ class MainRestart:
             return
         if not all(finding):  # the workers of another node would begin at step 1
             raise _error_of(loop, caveat)
-        loop.waiting.end()
+        loop.workers.waiting.end()
         if loop.is_main:
             successor.request_successor()
         why = f"{NO_SUCCESSOR}; step {member.step} is saved{caveat}" if caveat else NO_SUCCESSOR

@@ -125,7 +125,7 @@ class MainTasks:
         self.last_loop = weakref.ref(loop)
         self._pid = os.getpid()
         loop.member.mesh.on_wait = partial(self._on_wait, loop.member.mesh)
-        loop.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
+        loop.workers.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
 
     # -- the answer ----------------------------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class MainTasks:
             if main_restart.owes_task:
                 return
         if (view := self._view_without_main()) is not None:
-            if (loop := self._loop()) is not None and loop.is_in_step:
+            if (loop := self._loop()) is not None and loop.status.is_in_step:
                 warn_once(worker_log, LEFT_OUT.format(step=loop.member.step + 1))
             else:
                 self._stands_in_for = view.main  # this may be the last chance to save the model
@@ -357,7 +357,7 @@ class MainTasks:
                 main_restart.after_training(loop)
             warn_once(worker_log, successor.WITHOUT_SETUP.format(rank=member.rank))
         elif is_first_rank and main_restart.is_due(loop):
-            place = f"in step {member.step + 1}" if loop.is_in_step else f"after step {member.step}"
+            place = f"in step {member.step + 1}" if loop.status.is_in_step else f"after step {member.step}"
             warn_once(worker_log, UNDONE.format(place=place))
 
     # -- barriers ------------------------------------------------------------------------------------------------

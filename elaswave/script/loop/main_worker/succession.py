@@ -179,7 +179,7 @@ def _state_of(loop: "Loop") -> dict[str, Any]:
     if loop.engine.computes_alone:
         gradients = [parameter.grad for parameter in kept.parameters()]
         state |= {"beside": kept.extra_state(), "kept": kept.states(), "gradients": gradients}
-    return state | {"trackers": loop.trackers.run_ids}
+    return state | {"trackers": loop.reports.trackers.run_ids}
 
 
 class Successor(SuccessorRole):
@@ -257,7 +257,7 @@ class Successor(SuccessorRole):
         self.is_main = True
         self.has_taken_over = True
         write_sandbox.end()
-        loop.after_handover()
+        loop.adapter.after_handover()
 
     def _load(self, loop: "Loop", state: dict[str, Any]) -> None:
         """Load the survivor's state from `_state_of`: kept objects, gradients, variables and tracker runs."""
@@ -267,7 +267,7 @@ class Successor(SuccessorRole):
             for parameter, gradient in zip(loop.kept.parameters(), state["gradients"], strict=True):
                 parameter.grad = None if gradient is None else gradient.to(parameter.device)
         loop.script.take_over(state["values"])
-        loop.trackers.resume(state["trackers"], logs=True)
+        loop.reports.trackers.resume(state["trackers"], logs=True)
         if not self.has_taken_over:
             loop.script.main_values.load(state["main"])
 

@@ -188,7 +188,7 @@ class Admission:
         assert parent is not None
         if can_join and self._loop.cursor.next_batch is not None:
             with restoring(GLOBAL_GENERATORS):
-                self._loop.batches.shuffle_ahead(self._loop.cursor.next_batch[0])
+                self._loop.data.batches.shuffle_ahead(self._loop.cursor.next_batch[0])
         try:
             self._await_signals(children, READY_TAG, "new workers that replay the last steps")
             self._sends = [world.isend(_signal(), parent, READY_TAG)]
@@ -222,7 +222,7 @@ class Admission:
         A shard comes only with the next step.
         """
         if self.is_unreported and self._loop.engine.state_outlives_loss:
-            report_recovery(self._member, self._loop.regrouping.take_recovery_fields())
+            report_recovery(self._member, self._loop.boundaries.regrouping.take_recovery_fields())
 
     def follow_views(self) -> None:
         """Enter the view in which the others wait for this new member, if it has changed during the replay."""
@@ -317,7 +317,7 @@ class Admission:
         sent = states.broadcast(world, own_values, self._source(), self._member.device)
         survivors = [world.members.index(worker_id) for worker_id in workers.ids]
         own_paths = ranks.catch_up.paths_of_own(sent[0]) if world.rank in peers else ()
-        if loop.kind.is_of_framework and not are_at_same_place:  # the survivors' framework has counted on
+        if loop.status.kind.is_of_framework and not are_at_same_place:  # the survivors' framework has counted on
             own_paths = None
         has_been_main = ranks.catch_up.is_past_safe_point and ranks.own == 0
         loop.script.compare(world, survivors, peers, self._member.device, own_paths, has_been_main=has_been_main)
@@ -332,7 +332,7 @@ class Admission:
         kept = self._loop.kept
         world = self._member.world()
         if self._workers.is_first:
-            own_states = kept.large_states() if self._loop.kind.is_of_framework else kept.states()
+            own_states = kept.large_states() if self._loop.status.kind.is_of_framework else kept.states()
             states.send_to(world, {"beside": kept.extra_state(), "kept": own_states}, self._source(), peers)
         elif world.rank in peers:
             state = states.send_to(world, self._loop.engine.outdated_state(), self._source(), peers)
@@ -387,7 +387,7 @@ class Admission:
         is_resuming = replay.is_resuming and replay.has_inherited
         own_lines = len(replay.journal)
         if self._workers.has_state and not is_resuming:
-            own_lines = loop.inspector.num_settled_lines if self._member.has_committed_step else 0
+            own_lines = loop.replayed.inspector.num_settled_lines if self._member.has_committed_step else 0
             if loop.ranks.size and (point := loop.ranks.snapshots.point) is not None:
                 own_lines = min(own_lines, point.place[0])  # a replacement must not pass it unawares
         lines, resuming = zip(*gather_json(self._member.world(), [own_lines, is_resuming]), strict=True)
@@ -432,14 +432,14 @@ class Admission:
         world = self._member.world()
         source = self._source()
         joins = world.rank in joining
-        own_data = loop.batches.identity() if compares_data and (workers.is_first or joins) else ""
+        own_data = loop.data.batches.identity() if compares_data and (workers.is_first or joins) else ""
         data = gather_json(world, own_data)
         admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}
         with_state = [worker_id for worker_id in world.members if worker_id in (*workers.ids, *admitted)]
         # A new member stays inactive until its model-parallel group is complete.
         staying = {*workers.ids, *loop.engine.able_to_compute(with_state)}
         active = [*filter(staying.__contains__, with_state)]
-        regrouping = loop.regrouping
+        regrouping = loop.boundaries.regrouping
         regrouping.regroup(regrouping.in_order(active, regrouping.main_among(active, workers.ids[0])))
         regrouping.choose_main()
         workers.loop_index = loop.status.index
@@ -485,17 +485,19 @@ class Admission:
         these needn't compute one twice if they can compute alone.
         """
         loop = self._loop
-        referee = loop.rechecks.referee
+        referee = loop.checks.rechecks.referee
         world = self._member.world()
         if is_late and self._workers.has_state:
-            has_begun = loop.kind.is_of_framework and loop.ranks.is_waiting and loop.is_in_step  # without such a check
+            has_begun = (
+                loop.status.kind.is_of_framework and loop.ranks.is_waiting and loop.status.is_in_step
+            )  # without such a check
             referee.note_newcomers([world.members[peer] for peer in joining], self._member.step + 1 + has_begun)
-        own_state = [referee.state(), loop.verification.reference, loop.inspector.causes]
+        own_state = [referee.state(), loop.replayed.verification.reference, loop.replayed.inspector.causes]
         sent = own_state if self._workers.is_first else None
         state, reference, causes = states.broadcast(world, sent, self._source())
         if world.rank in joining:
-            loop.verification.reference = reference
-            loop.inspector.causes = causes
+            loop.replayed.verification.reference = reference
+            loop.replayed.inspector.causes = causes
             referee.join(state, is_late=is_late)
             loop.gradients.is_determinism_checked |= is_late and loop.engine.computes_alone and referee.checks_newcomers
 

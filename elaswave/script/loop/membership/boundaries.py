@@ -15,13 +15,15 @@ from elaswave.core.joining import take_rank
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.core.waiting import poll_peers
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
-from elaswave.launch.worker.arrival import launched_workers
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.loop.checkpoints import saver, state
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.main_worker.main_restart import main_restart
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import leader
+from elaswave.script.loop.membership.admission import Admission
+from elaswave.script.loop.membership.entry import LoopEntry
+from elaswave.script.loop.membership.regrouping import Regrouping
 from elaswave.script.loop.membership.workers import KnownWorkers
 from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
@@ -71,15 +73,21 @@ class Boundaries:
     """Runs the workers' meetings at the start and end of a training, and between steps, where members change.
 
     Attributes:
+        entry: brings this worker to its first step in each loop.
+        regrouping: changes the active workers.
+        admission: gives new members the journal and the state.
         is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks
             out.
     """
 
-    def __init__(self, loop: "Loop") -> None:
+    def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
         self._status = loop.status
+        self.entry = LoopEntry(loop)
+        self.regrouping = Regrouping(loop)
+        self.admission = Admission(loop, ready_signals)
         self.is_one_ahead = False
         self.begins_later_training = False  # the next loop begins a further training, from the first worker's state
         self._has_started_training = False
@@ -97,7 +105,7 @@ class Boundaries:
         if is_new_member:
             workers.recover("start")
         elif workers.has_state:
-            self._loop.regrouping.set_members(dict.fromkeys(workers.ids))
+            self.regrouping.set_members(dict.fromkeys(workers.ids))
             try:
                 workers.loop_index = workers.run_together(self._meet_for_training)
             except Dismissed:
@@ -117,7 +125,8 @@ class Boundaries:
         training = f"training {self._member.training_index + 1}"
         self._start_training()
         rows = workers.gather(
-            f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited_script_state)]
+            f"begins {training}",
+            [workers.loop_index, self._member.identity, bool(loop.checkpointing.inherited_script_state)],
         )
         loop_index, first_identity, is_resumed = rows[0]  # the first worker decides
         for _, identity, _ in rows:
@@ -125,10 +134,12 @@ class Boundaries:
                 why = "workers begin it with different values; start every worker with the same"
                 raise WorkersDiffer(", ".join(names[:NAMED_MAX]), training, why)
         if is_resumed:
-            inherited = states.broadcast(workers.group, loop.inherited_script_state if workers.is_first else None, 0)
+            inherited = states.broadcast(
+                workers.group, loop.checkpointing.inherited_script_state if workers.is_first else None, 0
+            )
             state.inherit_script_state(loop, inherited)
         if not loop.engine.computes_alone:
-            self._loop.regrouping.make_groups()  # without new members, which may still replay an earlier training
+            self.regrouping.make_groups()  # without new members, which may still replay an earlier training
             workers.group.barrier()
             loop.engine.redistribute_state(is_new_view=True)
         return loop_index
@@ -153,7 +164,7 @@ class Boundaries:
             return
         workers = self._workers
         engine = self._loop.engine
-        referee = self._loop.rechecks.referee
+        referee = self._loop.checks.rechecks.referee
         has_begun = False
 
         def begin_and_send() -> None:
@@ -178,13 +189,13 @@ class Boundaries:
         """Let members leave and join, until all agree on who computes the next step."""
         self.is_one_ahead = True
         if self._loop.ranks.catch_up.enter_awaited_step():
-            self._loop.admission.report_arrival()
+            self.admission.report_arrival()
             return
         self._status.stage = Stage.BETWEEN_STEPS
         self._until_agreed("continues", self._change_members)
         self._status.stage = Stage.SCRIPT
         if self._loop.ranks.owes_checkpoint:
-            saver.save_step(self._loop)
+            self._loop.checkpointing.save_step()
 
     def after_steps(self) -> None:
         """Wait behind a loop's last step for the replacements that the code after it needs.
@@ -197,7 +208,7 @@ class Boundaries:
             must_wait = self._awaits_main or loop.engine.has_vacancy
             return self._change_members(are_new_members_ready) if must_wait else loop.engine.agree()
 
-        self.is_one_ahead = not loop.epochs.ends_with_data  # a new worker must know that the loop is over
+        self.is_one_ahead = not loop.data.epochs.ends_with_data  # a new worker must know that the loop is over
         has_main = self._member.view is not None and self._member.view.main
         if self.is_one_ahead and loop.ranks.size > 1:
             self.between_steps()
@@ -219,7 +230,7 @@ class Boundaries:
                 self._loop.ranks.choose_mode()
             try:
                 self._loop.engine.redistribute_state(is_new_view=False)
-                self._loop.admission.report_arrival()
+                self.admission.report_arrival()
                 if self._loop.engine.is_step_under_way or decide(self._exchange_reports(activity)):
                     return
             except PeerLost:
@@ -254,7 +265,8 @@ class Boundaries:
         own_note = None
         if snapshots is not None:
             may_read = (
-                snapshots.point is None or not loop.epochs.steps_before < self._member.step < loop.epochs.last_step
+                snapshots.point is None
+                or not loop.data.epochs.steps_before < self._member.step < loop.data.epochs.last_step
             )
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
         # In a repeated step, the variables are put forward behind that step.
@@ -263,13 +275,13 @@ class Boundaries:
         awaits_main = main_tasks.awaits_successor(loop)
         needs_ranks = awaits_main or loop.ranks.sharded.size
         is_hurried = loop.engine.is_repeating_step and not needs_ranks
-        are_ready = not is_hurried and loop.admission.are_all_ready()
+        are_ready = not is_hurried and self.admission.are_all_ready()
         own_report = BoundaryReport(
             is_hurried=is_hurried,
             are_new_members_ready=are_ready,
-            is_inspection_due=loop.inspector.is_due(),
+            is_inspection_due=loop.replayed.inspector.is_due(),
             awaits_main=awaits_main,
-            lacks_values=loop.admission.lacks_values,
+            lacks_values=self.admission.lacks_values,
             rank_variables=own_note,
             sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
             has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
@@ -286,12 +298,12 @@ class Boundaries:
         values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
         loop.script.main_values.learn(values_of_main)
         if any(of_all.lacks_values):
-            loop.admission.pass_values(of_all.lacks_values)
-            loop.admission.lacks_values = False
+            self.admission.pass_values(of_all.lacks_values)
+            self.admission.lacks_values = False
         if has_own_values:
             loop.ranks.sharded.review(of_all.sharded_variables)
-        loop.rechecks.is_hurried = any(of_all.is_hurried)
-        if loop.rechecks.is_hurried:
+        loop.checks.rechecks.is_hurried = any(of_all.is_hurried)
+        if loop.checks.rechecks.is_hurried:
             self._member.agreed_epoch = self._member.entered_epoch
         are_all_ready = all(of_all.are_new_members_ready)
         # New members skip the steps up to this inspection.
@@ -300,11 +312,11 @@ class Boundaries:
         if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
         if any(of_all.has_evaluated):
-            loop.comparison.follow_evaluation()
+            loop.checks.comparison.follow_evaluation()
         if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
             snapshots.commit_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
         if must_inspect:
-            loop.inspector.inspect()
+            loop.replayed.inspector.inspect()
         return are_all_ready
 
     @property
@@ -331,7 +343,7 @@ class Boundaries:
             if member.has_left:
                 self._end_script()
         elif are_new_members_ready and self._has_new_members:
-            self._loop.admission.welcome()
+            self.admission.welcome()
         elif self._awaits_main:
             main_restart.between_steps(self._loop)
             if self._loop.is_main:
@@ -353,7 +365,7 @@ class Boundaries:
         """
         loop = self._loop
         if reason := self._why_ranks_are_needed():
-            review = loop.waiting.review(reason, is_coming=self.is_replacement_coming)
+            review = loop.workers.waiting.review(reason, is_coming=self.is_replacement_coming)
             why_unshrinkable = loop.ranks.steering.why_unshrinkable
             remedy = choose_remedy(
                 is_coming=not review.why_over, can_wait=True, can_restart=False, can_shrink=not why_unshrinkable
@@ -362,14 +374,14 @@ class Boundaries:
                 return True
             ranks = ", ".join(map(str, self._missing_ranks()))
             if remedy is Remedy.END:
-                loop.waiting.end()
+                loop.workers.waiting.end()
                 if loop.ranks.size:
                     loop.ranks.snapshots.collect()
                 loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
             if goes_on and self._workers.is_first:
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
-        loop.waiting.end()
+        loop.workers.waiting.end()
         return False
 
     def _why_ranks_are_needed(self) -> str:
@@ -378,30 +390,31 @@ class Boundaries:
         Real ranks of an unsharded model are awaited by `Ranks.wait`.
         """
         loop = self._loop
-        if not self.lacks_ranks:
+        if not loop.ranks.lack_workers:
             return ""
         if self._status.is_between_steps and loop.ranks.sharded.are_awaited:
             return "the script's loop needs all ranks"
-        if loop.assignment.partners > 1 or loop.status.is_recomputing or self._member.step >= loop.epochs.last_step:
+        if (
+            loop.assignment.partners > 1
+            or loop.status.is_recomputing
+            or self._member.step >= loop.data.epochs.last_step
+        ):
             return ""
         if loop.engine.is_repeating_step:
             return ""
         if self._status.is_between_steps and loop.ranks.are_awaited_for_start:
             return "the training is to begin with all ranks"
-        if loop.kind.is_of_framework and self._member.step + 1 == loop.epochs.last_step:
+        if self._status.kind.is_of_framework and self._member.step + 1 == loop.data.epochs.last_step:
             return "the training is to end with all ranks"
-        is_steered = loop.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable
+        is_steered = (
+            self._status.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable
+        )
         return "the script may sum the variables of all ranks next" if is_steered else ""
 
     @property
     def is_replacement_coming(self) -> bool:
         client = self._member.client
         return len(client.newest_view.members) > len(self._workers.ids) or bool(client.coming_ranks)
-
-    @property
-    def lacks_ranks(self) -> bool:
-        """Whether the job has fewer workers than the script's world size, although it was started with enough."""
-        return len(self._workers.ids) < self._loop.kind.world_size <= launched_workers()
 
     def _end_script(self) -> NoReturn:
         """End the script of a worker that has left the job.
@@ -424,7 +437,11 @@ class Boundaries:
         member = self._member
         with suppress(Dismissed):  # the others have finished and left already
             self._until_agreed("has ended its training", self._save_last)
-        if self.lacks_ranks and self._workers.is_first and self._loop.kind.driver is not Driver.JOB_STEPS:
+        if (
+            self._loop.ranks.lack_workers
+            and self._workers.is_first
+            and self._status.kind.driver is not Driver.JOB_STEPS
+        ):
             worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
         if isinstance(member.client, NodeClient):
             self.stay_for_next_training()
@@ -435,7 +452,7 @@ class Boundaries:
     def _missing_ranks(self) -> list[int]:
         """Return the ranks of the script's world that have no worker with the state, for messages."""
         present = {*map(self._member.entered_view.rank_of, self._workers.ids)}
-        return [rank for rank in range(self._loop.kind.world_size) if rank not in present]
+        return [rank for rank in range(self._status.kind.world_size) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:
         """Write the training's last checkpoint, and return whether no member has failed before all were done.
@@ -444,8 +461,8 @@ class Boundaries:
         """
         if self._awaits_main:
             main_restart.between_steps(self._loop)
-        self._loop.last_step.keep_variables()
-        saver.save_last(self._loop)
+        self._loop.checkpointing.last_step.keep_variables()
+        self._loop.checkpointing.save_last()
         return self._workers.agree()
 
     def stay_for_next_training(self) -> None:
@@ -458,7 +475,7 @@ class Boundaries:
             replay=loop.replay,
             changes=loop.script.changes,
             known_workers=workers.as_known_workers(),
-            ready_signals=loop.admission.ready_signals,
+            ready_signals=self.admission.ready_signals,
         )
         membership = InterimMembership(
             training_index=member.training_index + 1,

@@ -64,7 +64,7 @@ class LoopEntry:
         Returns the position that the script has loaded from a checkpoint of its own, if any.
         """
         loop = self._loop
-        if loop.is_in_step:
+        if loop.status.is_in_step:
             reason = "begins inside another training loop"
             remedy = "evaluate with job.share(loader), or end the first loop before"
             raise NotElastic("job.steps", f"step {loop.member.step + 1}", reason, remedy).or_for_frameworks(
@@ -83,7 +83,7 @@ class LoopEntry:
                 loop.cursor, seed=loop.member.config.training.seed, script_seed=torch.initial_seed()
             )
         loop.status.index = max(loop.status.first_index, loop.status.index + 1)
-        loop.request = request
+        loop.data.request = request
         this_worker.computed_step = -1
         if loop.member.has_finished:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
@@ -92,17 +92,17 @@ class LoopEntry:
         loop.kernels.begin_loop()
         is_of_ranks = rank_data_of(loader) is not None
         loop.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
-        loop.batches = self._open_batches(RankBatches if is_of_ranks else Batches, loader)
+        loop.data.batches = self._open_batches(RankBatches if is_of_ranks else Batches, loader)
         bookmark.attach(loader, partial(position_for_script, loop))
         self.sort_buffers()
-        loop.unused_gradients.begin_loop()
+        loop.checks.unused_gradients.begin_loop()
         loop.kept.begin_loop()
-        loop.ranks.begin_loop(loop.kind.for_loader(loader))
-        loop.attribute_generators = list(generators_of([*loop.kept.modules, loader.dataset]))
+        loop.ranks.begin_loop(loop.status.kind.for_loader(loader))
+        loop.generators.of_attributes = list(generators_of([*loop.kept.modules, loader.dataset]))
         variables = {"kept": loop.kept.given} if loop.script.is_explicit else script_variables()
-        loop.generators.find({"modules": loop.kept.modules, **variables}, loop.attribute_generators)
-        self._first_epoch_size = loop.batches.size(request.first_epoch)
-        loop.epochs = request.epochs_after(loop.member.step, self._first_epoch_size)
+        loop.generators.find({"modules": loop.kept.modules, **variables}, loop.generators.of_attributes)
+        self._first_epoch_size = loop.data.batches.size(request.first_epoch)
+        loop.data.epochs = request.epochs_after(loop.member.step, self._first_epoch_size)
         loop.status.cursor = replace(loop.cursor, next_batch=position.get("place") if position else None)
         return position
 
@@ -110,31 +110,31 @@ class LoopEntry:
         """Give the loop its `Buffers`. A framework's loop follows rank 0, unless an earlier release has begun it."""
         loop = self._loop
         kept = loop.kept
-        averages = loop.kind.driver is Driver.JOB_STEPS or loop.cursor.averages_statistics
+        averages = loop.status.kind.driver is Driver.JOB_STEPS or loop.cursor.averages_statistics
         turn_of = None if averages else self._turn_of_first_rank
         loop.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters(), turn_of)
-        loop.comparison.begin_loop(loop.buffers)
+        loop.checks.comparison.begin_loop(loop.buffers)
 
     def _turn_of_first_rank(self, number: int) -> Turn | None:
         """Return the place of a batch among those of rank 0 in its step; None if it is another rank's."""
         assignment = self._loop.assignment
-        numbers = assignment.all_batches[:: self._loop.kind.data_ranks]
+        numbers = assignment.all_batches[:: self._loop.status.kind.data_ranks]
         return Turn(numbers.index(number), len(numbers)) if number in numbers and not assignment.piece else None
 
     def _open_batches(self, batches_class: type[Batches], loader: Any) -> Batches:
         """Return the batches of a new loop, which follow the data rules of its `LoopKind`."""
         loop = self._loop
-        kind = loop.kind.for_loader(loader)
+        kind = loop.status.kind.for_loader(loader)
         return batches_class(
             loader,
-            loop.data_seed,
+            loop.data.seed,
             self._coming_batches,
-            loop.request.batches_per_step,
-            ends_with_data=loop.request.steps is None,
-            keeps_loader_order=loader is loop.kind.loader,
-            reordered=lambda epoch: loop.kind.order_in(epoch, loop.cursor, loop.data_seed),
-            dataset_epoch=lambda epoch: loop.kind.dataset_epoch_in(epoch, loop.cursor, loop.batches),
-            streams_of_ranks=lambda epoch: loop.kind.streams_in(epoch, loop.cursor, loop.batches),
+            loop.data.request.batches_per_step,
+            ends_with_data=loop.data.request.steps is None,
+            keeps_loader_order=loader is loop.status.kind.loader,
+            reordered=lambda epoch: loop.status.kind.order_in(epoch, loop.cursor, loop.data.seed),
+            dataset_epoch=lambda epoch: loop.status.kind.dataset_epoch_in(epoch, loop.cursor, loop.data.batches),
+            streams_of_ranks=lambda epoch: loop.status.kind.streams_in(epoch, loop.cursor, loop.data.batches),
             as_rank=kind.as_rank,
             stream_as_rank=kind.as_rank if kind.loads_by_rank else nullcontext,
         )
@@ -146,8 +146,8 @@ class LoopEntry:
             return iter(())
         assignment = loop.assignment
         step = loop.member.step + 1
-        return loop.epochs.upcoming_batches(
-            step, position, assignment.missing, assignment.even_share, loop.rechecks.batches_in
+        return loop.data.epochs.upcoming_batches(
+            step, position, assignment.missing, assignment.even_share, loop.checks.rechecks.batches_in
         )
 
     def begin_training(self) -> None:
@@ -157,16 +157,18 @@ class LoopEntry:
             return
         member = loop.member
         loop.optimizer_hooks.install()
-        member.data_identity = loop.batches.identity()
-        contents = loop.batches.contents_of_objects() if this_worker.knows_rank else ""
-        loop.compared_data = member.data_identity + contents
+        member.data_identity = loop.data.batches.identity()
+        contents = loop.data.batches.contents_of_objects() if this_worker.knows_rank else ""
+        loop.data.digest = member.data_identity + contents
         if this_worker.knows_rank and member.view is None:
             start_seed.follow(saver.marks_to_resume(loop))
-            start_seed.compare_data(loop.compared_data)
-        num_steps = loop.epochs.last_step - loop.epochs.steps_before  # differs if workers have loaded different states
+            start_seed.compare_data(loop.data.digest)
+        num_steps = (
+            loop.data.epochs.last_step - loop.data.epochs.steps_before
+        )  # differs if workers have loaded different states
         loop.reports.update_config(loop, num_steps)
         member.prepare_offer()
-        loop.fallback.watch()
+        loop.replayed.fallback.watch()
         main_tasks.follow(loop)
         loop.replay.begin_training(loop.workers, Newcomer(loop), is_later=member.interim_membership is not None)
         if member.view is not None:
@@ -178,7 +180,7 @@ class LoopEntry:
         `position` is the one that the script has loaded from a checkpoint of its own, if any.
         """
         loop = self._loop
-        after = loop.request.after
+        after = loop.data.request.after
         last_done = position["step"] + after if position else -after or None
         if not (yield from loop.replayed.offer_steps(last_done)):
             return False
@@ -195,10 +197,10 @@ class LoopEntry:
         This ends the replay, and sets the state and the next batch. `position` is as in `catch_up`.
         """
         loop = self._loop
-        request = loop.request
-        older_values = loop.inherited_script_state.get("changes")
+        request = loop.data.request
+        older_values = loop.checkpointing.inherited_script_state.get("changes")
         self.end_replay()
-        loop.inspector.begin_loop()
+        loop.replayed.inspector.begin_loop()
         loop.member.check_placement(loop.kept.parameters())
         is_later_training = loop.boundaries.begins_later_training
         loop.boundaries.begin_loop(lambda: self._begin_with_state(position))
@@ -206,19 +208,21 @@ class LoopEntry:
             self._compare_streams(position)
         unmark_denormals(loop.kept.optimizers)
         loop.files.catch_up()
-        loop.late_refusal.watch()
+        loop.checkpointing.late_refusal.watch()
         state.restore_script_state(loop)
-        loop.checkpoint_state = None
+        loop.checkpointing.loaded_state = None
         loop.status.was_initial_worker |= loop.status.is_initial_worker
         loop.status.is_initial_worker = False
         loop.optimizer_hooks.has_stepped = False
         loop.engine.num_shared = len(loop.kept.objects)
         if not loop.replayed.has_entered:
             loop.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
-        loop.epochs = request.epochs_after(loop.cursor.steps_before, self._first_epoch_size)
+        loop.data.epochs = request.epochs_after(loop.cursor.steps_before, self._first_epoch_size)
         if loop.cursor.next_batch is None:
-            per_step = loop.older_batches_per_step or request.batches_per_step
-            next_batch = request.batch_after(loop.member.step - loop.cursor.steps_before, per_step, loop.batches.size)
+            per_step = loop.checkpointing.older_batches_per_step or request.batches_per_step
+            next_batch = request.batch_after(
+                loop.member.step - loop.cursor.steps_before, per_step, loop.data.batches.size
+            )
             loop.status.cursor = replace(loop.cursor, next_batch=next_batch)
         loop.reports.update_config(loop)
 
@@ -239,7 +243,7 @@ class LoopEntry:
         loop = self._loop
         return {
             "index": loop.status.index,
-            "epoch": loop.request.epoch,
+            "epoch": loop.data.request.epoch,
             "before": loop.cursor.steps_before,
             "step": loop.member.step,
             "seeds": [loop.cursor.seed, loop.cursor.script_seed],
@@ -252,13 +256,13 @@ class LoopEntry:
         """Set the state with which the loop begins: a checkpoint's, or in a new loop, the script's own."""
         loop = self._loop
         is_new_loop = loop.status.is_initial_worker or loop.workers.loop_index < loop.status.index
-        if loop.checkpoint_state is not None:
-            loop.engine.load_checkpoint(loop.checkpoint_state)
+        if loop.checkpointing.loaded_state is not None:
+            loop.engine.load_checkpoint(loop.checkpointing.loaded_state)
         elif is_new_loop:
             self._begin_new_loop(position)
         if loop.status.is_initial_worker:
-            loop.rechecks.begin_training()
-        loop.engine.enter_loop(is_first_step=is_new_loop or loop.checkpoint_state is not None)
+            loop.checks.rechecks.begin_training()
+        loop.engine.enter_loop(is_first_step=is_new_loop or loop.checkpointing.loaded_state is not None)
 
     def _begin_new_loop(self, position: Position | None) -> None:
         """Begin a loop that no worker has been in: at its start, or where the script's own checkpoint has stopped."""
@@ -280,18 +284,18 @@ class LoopEntry:
         if position is not None:
             loop.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", loop.cursor.seed))
             state.adopt_corrections(loop, position)
-            loop.batches.resume(position)
+            loop.data.batches.resume(position)
         exponents = position.get("exponents") if position is not None else self._loaded_scales
         if exponents is not None and loop.gradients.fits(exponents):
             loop.gradients.resume(exponents)
-        elif loop.request.after and loop.status.is_initial_worker:
-            loop.hints.tell("after", OTHER_DIGITS)
-        loop.move_to(member.step + loop.request.after)
+        elif loop.data.request.after and loop.status.is_initial_worker:
+            loop.checks.hints.tell("after", OTHER_DIGITS)
+        loop.move_to(member.step + loop.data.request.after)
         if member.step != last_trained:
             loop.reports.loaded_step = member.step
 
     def _compare_streams(self, position: Position | None) -> None:
         """Check that a script that knows its rank has one stream on all workers, unless it resumes. Collective."""
         loop = self._loop
-        if this_worker.knows_rank and position is None and not loop.request.after:
-            loop.comparison.check_first_batches(loop.batches, loop.request.first_epoch)
+        if this_worker.knows_rank and position is None and not loop.data.request.after:
+            loop.checks.comparison.check_first_batches(loop.data.batches, loop.data.request.first_epoch)

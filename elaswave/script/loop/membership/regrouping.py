@@ -46,7 +46,7 @@ class Regrouping:
             "main": self._loop.status.main_id,
             "layout": engine.layout(),
             **self._loop.ranks.report(),
-            "checks": self._loop.rechecks.referee.rulings_so_far(),
+            "checks": self._loop.checks.rechecks.referee.rulings_so_far(),
             "batches": sorted(self._loop.assignment.done),
         }
         with self._member.phase(Phase.RESTORE, times):
@@ -61,7 +61,7 @@ class Regrouping:
 
     def take_recovery_fields(self) -> RecoveryFields:
         """Return the fields for the event of a recovery, and count this worker's arrival as reported."""
-        self._loop.admission.is_unreported = False
+        self._loop.boundaries.admission.is_unreported = False
         return {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": self._workers.bytes_received}
 
     def _find_active(self, reports: Mapping[str, Any]) -> None:
@@ -79,7 +79,7 @@ class Regrouping:
         loop.engine.adopt_layout(reports[active[0]]["layout"])
         if workers.has_state:
             loop.ranks.adopt_mode(*max((reports[worker_id]["ranks"] for worker_id in with_state), key=itemgetter(0)))
-        loop.admission.note_members(reports)
+        loop.boundaries.admission.note_members(reports)
         mains = [reports[worker_id]["main"] for worker_id in with_state]
         self.regroup(self.in_order(active, self.main_among(active, *mains)))
         if workers.all_begin:
@@ -87,7 +87,7 @@ class Regrouping:
             # Only the initial workers look for the checkpoint, but a refusal or an error may come in any worker.
             start = [start_training(loop), bool(this_worker.has_resumed)] if workers.has_state else [0, False]
             workers.loop_index, this_worker.has_resumed = max(gather_json(member.world(), start))
-        loop.admission.share_lines()
+        loop.boundaries.admission.share_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
         """Move this worker to the newest agreement that any member has passed, and redistribute the open batches.
@@ -100,7 +100,7 @@ class Regrouping:
         if workers.has_state:
             workers.agreements = newest
             furthest = max(workers.ids, key=lambda worker_id: reports[worker_id]["agreements"])
-            self._loop.rechecks.referee.adopt_rulings(reports[furthest]["checks"])
+            self._loop.checks.rechecks.referee.adopt_rulings(reports[furthest]["checks"])
         batches = {
             worker_id: reports[worker_id]["batches"] if reports[worker_id]["agreements"] == newest else None
             for worker_id in workers.ids
@@ -115,7 +115,7 @@ class Regrouping:
         self._member.liveness.is_last = worker_ids == (workers.own_id,)
         this_worker.is_catching_up = not workers.has_state
         self.make_groups()
-        self._loop.admission.ready_signals = {}
+        self._loop.boundaries.admission.ready_signals = {}
         self._member.world().barrier()
 
     def make_groups(self) -> None:
@@ -152,7 +152,7 @@ class Regrouping:
         loop.status.main_id = self.main_among(self._workers.ids, *earlier_mains)
         if before not in ("", loop.status.main_id) and loop.is_main:
             write_sandbox.move_to_ends()
-            loop.trackers.take_over()
+            loop.reports.trackers.take_over()
 
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
         """Return the id of the main worker among these workers.

@@ -19,6 +19,7 @@ from elaswave.core.collective_backend import CollectiveBackend, gather_json
 from elaswave.core.member import Member
 from elaswave.core.recovery import LOST, recover
 from elaswave.core.restart import Restart
+from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import Differs, LaunchError, PeerLost
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
@@ -50,6 +51,7 @@ class ActiveWorkers:
         agreements_at_joining: the number of agreements that the others had passed when this member got the state.
         all_begin: no member had a state that outlives a failure, so that new workers begin together with the others.
         bytes_received: bytes of state received since this worker has entered its view.
+        waiting: their wait for the replacements of missing ranks.
     """
 
     def __init__(self, member: Member, known: KnownWorkers, abandon_step: Callable[[], bool]) -> None:
@@ -62,6 +64,7 @@ class ActiveWorkers:
         self.agreements_at_joining = known.agreements_at_joining
         self.all_begin = False
         self.bytes_received = 0
+        self.waiting = ReplacementWait(member, lambda: self.group)
         # The indices of the training and of the loop that the active workers are in.
         self._training_and_loop = known.training_and_loop
 

@@ -333,7 +333,7 @@ class RankSnapshots:
         """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
         loop = self._loop
         is_within_step = self.point is not None and self.point.meeting != Meeting.BETWEEN_STEPS
-        return loop.status.is_between_steps or (is_within_step and loop.present_step is None)
+        return loop.status.is_between_steps or (is_within_step and loop.status.present_step is None)
 
     def encoded_after_step(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.

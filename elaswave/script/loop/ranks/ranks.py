@@ -32,6 +32,7 @@ from elaswave.communicator.spans import Spans
 from elaswave.core.ending import exit_status, let_leave
 from elaswave.core.waiting import poll_peers, wait_alone
 from elaswave.errors import ConfigError, NotElastic, PeerLost
+from elaswave.launch.worker.arrival import launched_workers
 from elaswave.script.loop.collectives.steering import Steering
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
@@ -134,7 +135,7 @@ class Ranks:
 
         That is so in a script's own loop. The Trainer and Lightning sum each batch exactly, whoever computes it.
         """
-        return 0 if self._loop.kind.is_of_framework else self.size
+        return 0 if self._loop.status.kind.is_of_framework else self.size
 
     @property
     def are_own(self) -> bool:
@@ -177,6 +178,11 @@ class Ranks:
         if not (self.are_real and workers.has_state) or len(workers.ids) >= self.size:
             return []
         return sorted({*range(self.size)} - {*map(self.rank_of, workers.ids)})
+
+    @property
+    def lack_workers(self) -> bool:
+        """Whether the job has fewer workers than the script's world size, although it was started with enough."""
+        return len(self._loop.workers.ids) < self._loop.status.kind.world_size <= launched_workers()
 
     @property
     def _are_coming(self) -> bool:
@@ -457,15 +463,15 @@ class Ranks:
             self.is_waiting = False
             self._stands_in = False
             self._has_left_task = False
-            loop.waiting.end()
+            loop.workers.waiting.end()
 
     def _why_unreachable(self) -> str:
         """Return why a replacement can't come to the place of this worker; empty if it can."""
         loop = self._loop
-        step = loop.present_step
+        step = loop.status.present_step
         if self.snapshots.results is None:
             return UNLOGGED
-        if not (loop.kind.is_of_framework and loop.status.is_computing and step is not None):
+        if not (loop.status.kind.is_of_framework and loop.status.is_computing and step is not None):
             return ""
         if step.passes > 1:
             return FURTHER_PASS
@@ -494,7 +500,7 @@ class Ranks:
             except PeerLost:
                 loop.workers.recover()
 
-        self._stands_in |= not wait_alone(loop.member, is_answered, pause, loop.waiting.limit_s)
+        self._stands_in |= not wait_alone(loop.member, is_answered, pause, loop.workers.waiting.limit_s)
 
     def _let_successor_join(self) -> None:
         """Invite the main worker's successor to join, if this worker leads and one is awaited; then poll briefly."""
@@ -511,7 +517,7 @@ class Ranks:
         loop = self._loop
         member = loop.member
         ranks = f"rank {', '.join(map(str, self.missing))}"
-        review = loop.waiting.review(f"the script needs {ranks}", is_coming=self._are_coming)
+        review = loop.workers.waiting.review(f"the script needs {ranks}", is_coming=self._are_coming)
         own_reasons = [obstacle, self._why_unshrinkable_here(review.is_stopped, is_in_collective=is_in_collective)]
         obstacle, why_needed = map(max, zip(*loop.workers.gather("waits for ranks", own_reasons), strict=True))
         remedy = choose_remedy(
@@ -522,7 +528,7 @@ class Ranks:
         elif (view := member.views.at_boundary(review.newest_epoch)) is not None:
             loop.workers.recover(view.reason, view)
         elif len(self.admissible(member.world().members)) == self.size:
-            loop.admission.meet_replacements(ADMISSION_S)
+            loop.boundaries.admission.meet_replacements(ADMISSION_S)
         else:
             self._let_successor_join()
 
@@ -536,7 +542,7 @@ class Ranks:
         loop = self._loop
         status = loop.status
         # A framework's counters are those of a step's end only between steps, and in a pass.
-        if loop.kind.is_of_framework and not (status.is_computing or status.is_between_steps):
+        if loop.status.kind.is_of_framework and not (status.is_computing or status.is_between_steps):
             return ""
         if is_in_collective and self.has_evaluated:
             return DIVIDED
@@ -556,11 +562,11 @@ class Ranks:
         """
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
-        is_own_loop = not loop.kind.is_of_framework
+        is_own_loop = not loop.status.kind.is_of_framework
         self.snapshots.collect(at_safe_point=True)
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
-            worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
+            worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.status.is_in_step))
         needs_all = remedy is Remedy.END or (is_own_loop and loop.collectives.are_called)
         if is_stopped and loop.status.is_computing and needs_all:
             self._stop()
@@ -578,6 +584,6 @@ class Ranks:
         """Stop the job after the previous step, from within a pass that can't be finished."""
         loop = self._loop
         loop.buffers.end_batch(None)
-        loop.present_step = None
+        loop.status.present_step = None
         let_leave(loop.member, loop.workers.ids)
         sys.exit(exit_status(loop.member))

@@ -99,7 +99,7 @@ class ShardedRanks:
     def size(self) -> int:
         """The script's world size, until its next loop; 0 for any other kind of loop."""
         loop = self._loop
-        size = loop.kind.world_size if self._has_ranks else 0
+        size = loop.status.kind.world_size if self._has_ranks else 0
         return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
 
     @property
@@ -130,7 +130,7 @@ class ShardedRanks:
     def _capture(self) -> Capture | None:
         """The variables that `capture_behind` has captured, if they belong to the present step; otherwise None."""
         step, capture = self._behind_step or (None, None)
-        return capture if step is self._loop.present_step else None
+        return capture if step is self._loop.status.present_step else None
 
     def pending_reads(self) -> list[PendingRead]:
         return [] if self._capture is None else [*self._capture.pending_reads()]
@@ -311,7 +311,7 @@ class ShardedRanks:
         No other worker can run what the failed one had to do behind its loop. Raises PeerLost.
         """
         loop = self._loop
-        if not self.size or loop.is_in_step:
+        if not self.size or loop.status.is_in_step:
             return
         self._commit_or_drop_received()
         if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:

@@ -92,7 +92,7 @@ class Evaluation(SharedBatches):
         activity = f"shares out {self._size} batches of an evaluation"
         try:
             with suppress(PeerLost):  # then the step is given up
-                loop.comparison.equalize_buffers("calls job.share")
+                loop.checks.comparison.equalize_buffers("calls job.share")
             loop.assignment.begin(self._size, is_of_step=False)
             loop.buffers.begin()
             while not loop.status.step_is_abandoned:

@@ -27,7 +27,7 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
     gradients = [(parameter, parameter.grad) for parameter in loop.kept.summed_parameters()]
     clear_gradients(parameter for parameter, _ in gradients)
     loop.buffers.begin()
-    batch = copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
+    batch = copy.deepcopy(loop.data.batches.get((step.epoch, step.batches[0])))
     with restoring(loop.generators.keys), loop.opening(0):
         yield batch
     for parameter, gradient in gradients:

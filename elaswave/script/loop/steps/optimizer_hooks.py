@@ -63,8 +63,8 @@ class OptimizerHooks:
         self._was_noting_numbers.append(loop.replay.numbers.is_active)
         loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not loop.replay.is_on:
-            loop.unused_gradients.note_update()
-            if loop.ranks.are_several and not loop.kind.is_of_framework:
+            loop.checks.unused_gradients.note_update()
+            if loop.ranks.are_several and not loop.status.kind.is_of_framework:
                 loop.ranks.snapshots.note_update()
         elif self._is_kept(optimizer):
             self._replay_update(optimizer)

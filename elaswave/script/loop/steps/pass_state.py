@@ -76,7 +76,7 @@ class PassState:
             loop.script.undo_pass(loop.row_size)
         loop.script.repeat_pass()
         loop.collectives.begin_anew(knowledge)
-        loop.rechecks.begin_anew(self.step_number, self._num_batches)
+        loop.checks.rechecks.begin_anew(self.step_number, self._num_batches)
 
     def add_to_sums(self, sums: Sums, weight: float, *, is_last: bool) -> None:
         """Add the gradients in `.grad` to the sums, and retain them if other scales shall need no computation."""

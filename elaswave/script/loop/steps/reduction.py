@@ -64,10 +64,10 @@ class Reduction:
         self._pass.release_gradients(sums)
         of_batches: BatchTotals = summaries["batches"]
         of_batches.check(len(self._step.batches))
-        is_audited = loop.rechecks.audits_sums(rechecks)
+        is_audited = loop.checks.rechecks.audits_sums(rechecks)
         divisor = (of_batches.weight or 1.0) / self._pass.summed_rounds
         sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
-        if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):
+        if self._is_overruled(sums, loop.checks.rechecks.review_sums(sum_digests)):
             return False
         used_rows = self._pass.sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
         statistics, of_first_batch = self._reduce_buffers(reports)
@@ -86,7 +86,7 @@ class Reduction:
         self._step.has_finite_gradients = math.inf not in largest
         sums.rescale(largest)
         loop.buffers.commit(statistics, len(self._step.batches) * loop.assignment.pieces, of_first_batch)
-        loop.rechecks.note_agreed(rechecks)
+        loop.checks.rechecks.note_agreed(rechecks)
         of_batches.store_in(self._step)
         self._step.collected = collected
         return True
@@ -103,8 +103,8 @@ class Reduction:
             *sums.pending_reads(),
             *loop.buffers.pending_reads(),
             *loop.gradients.pending_reads(),
-            *loop.comparison.pending_reads(),
-            *loop.rechecks.pending_reads(),
+            *loop.checks.comparison.pending_reads(),
+            *loop.checks.rechecks.pending_reads(),
             *loop.engine.pending_reads(),
         ]
         finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
@@ -115,7 +115,7 @@ class Reduction:
             "sparse": self._pass.sparse.report(),
             "statistics_moved": loop.buffers.has_moved,
             "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
-            "state": loop.comparison.report(),
+            "state": loop.checks.comparison.report(),
             "failed_check": self._pass.repeated_batch if loop.gradients.has_failed_determinism_check else None,
             "is_noisy": loop.gradients.is_noisy,
             "collects": bool(self._own_collected),
@@ -132,11 +132,11 @@ class Reduction:
             batches=batch_totals(loop, len(self._step.batches)),
             largest=maxima(sums.largest),
             touched=maxima(sums.touched, bool),
-            rechecks=sparse_rows(loop.workers.group, loop.rechecks.report()),
+            rechecks=sparse_rows(loop.workers.group, loop.checks.rechecks.report()),
         )
         if capture is not None:
             loop.ranks.snapshots.receive([report["variables"] for report in reports])
-        if not loop.rechecks.doubts_processor([report["failed_check"] for report in reports]):
+        if not loop.checks.rechecks.doubts_processor([report["failed_check"] for report in reports]):
             is_known = any(report["is_noisy"] for report in reports)
             if loop.member.device != CPU and (
                 is_known or any(report["failed_check"] is not None for report in reports)
@@ -160,7 +160,7 @@ class Reduction:
             loop.gradients.is_determinism_checked = (
                 False  # the next check is recorded, and tells noise from carried state
             )
-        loop.rechecks.note_noise()
+        loop.checks.rechecks.note_noise()
         loop.gradients.tolerate_noise()
 
     def _must_recompute(
@@ -173,21 +173,23 @@ class Reduction:
         """
         loop = self._loop
         states_of_workers = [report["state"] for report in reports]
-        if self._is_overruled(sums, loop.rechecks.review_weights(states_of_workers)):
+        if self._is_overruled(sums, loop.checks.rechecks.review_weights(states_of_workers)):
             return True
-        if not loop.comparison.check(states_of_workers):
-            loop.comparison.equalize_buffers()
+        if not loop.checks.comparison.check(states_of_workers):
+            loop.checks.comparison.equalize_buffers()
             if not (loop.ranks.are_own and loop.ranks.why_unshrinkable):  # such a loop can't repeat its batches
                 self._pass.begin_anew(sums)
             return True
-        if self._is_overruled(sums, loop.rechecks.review_determinism([report["failed_check"] for report in reports])):
+        if self._is_overruled(
+            sums, loop.checks.rechecks.review_determinism([report["failed_check"] for report in reports])
+        ):
             return True
         of_collectives = [report["collectives"] for report in reports]
         if (knowledge := loop.collectives.review(of_collectives)) is not None:
             if loop.workers.agree():
                 self._pass.begin_anew(sums, knowledge)
             return True
-        ruling = loop.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
+        ruling = loop.checks.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
         if self._is_overruled(sums, ruling):
             return True
         is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
@@ -200,7 +202,7 @@ class Reduction:
                 self._pass.sum_again(sums)
             elif not loop.gradients.sum_again():
                 if loop.ranks.sharded.are_complete or (loop.ranks.are_real and not is_stale):
-                    loop.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
+                    loop.checks.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
                 self._pass.begin_anew(sums)
         return True
 
@@ -213,7 +215,7 @@ class Reduction:
             return False
         loop = self._loop
         if loop.workers.agree():
-            loop.rechecks.referee.enforce(loop.workers, ruling)
+            loop.checks.rechecks.referee.enforce(loop.workers, ruling)
             loop.gradients.forget_determinism_check()
             self._pass.begin_anew(sums)
         return True
@@ -254,14 +256,17 @@ class Reduction:
 def _side_reports(loop: "Loop") -> list[SideReport]:
     """Return the reports that other parts of the loop add to the exchange at the end of a pass."""
     side_reports = [
-        SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
-        SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),
+        SideReport(lambda: loop.reports.trackers.report() if loop.is_main else None, loop.reports.trackers.learn),
+        SideReport(
+            loop.checkpointing.saver.report,
+            lambda reports: loop.checkpointing.saver.learn(reports, informs_user=loop.workers.is_first),
+        ),
         *loop.engine.side_reports(),
     ]
     if this_worker.is_unedited:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
     if loop.ranks.whole > 1:
         side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
-    if stream := loop.batches.stream:
+    if stream := loop.data.batches.stream:
         side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
     return side_reports

@@ -68,7 +68,7 @@ class RoundHooks:
         self.has_hooks = has_hooks
         self._shows_gradients = shows_gradients
         self._is_round_open = not opens_rounds
-        self._size = loop.kind.ranks_in_round
+        self._size = loop.status.kind.ranks_in_round
         self._last_round = math.ceil(len(step.batches) / self._size) - 1
         self._timeline = Timeline()
         self._gradients = dict[torch.Tensor, torch.Tensor]()  # of this worker's batches so far, by parameter
@@ -163,7 +163,7 @@ class RoundHooks:
         open_batch = loop.status.open_batch or 0
         shown_round = min(open_batch // self._size, timeline.round)
         timeline.leave_round(shown_round)
-        generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.attribute_generators)
+        generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.generators.of_attributes)
         with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
             before = loop.script.snapshot() if self._last_round else None  # one round has no late batch
@@ -183,7 +183,7 @@ class RoundHooks:
             yield
         if own_round < timeline.round and timeline.unrecorded:
             paths = format_paths(sorted(timeline.unrecorded))
-            self._loop.hints.notices.tell("late batch", SEES_LATER_VALUES.format(paths=paths))
+            self._loop.checks.hints.notices.tell("late batch", SEES_LATER_VALUES.format(paths=paths))
 
     @torch.no_grad()
     def add_gradients(self) -> None:

@@ -63,6 +63,7 @@ class Step(SharedBatches):
         self._count_of: Callable[[Any], Any] | None = None
         self._counts = dict[int, Any]()
         self._loaded = dict[int, Any]()
+        self._began_s = loop.member.recorder.clock.monotonic()
 
     @property
     def _next_batch(self) -> BatchPosition:
@@ -111,7 +112,7 @@ class Step(SharedBatches):
         size = len(self.batches)
         loop.member.liveness.note_loading(self.number - 1)
         loop.assignment.begin(size)
-        for number in [*loop.rechecks.batches_in(self.number, size), *loop.assignment.even_share(size)]:
+        for number in [*loop.checks.rechecks.batches_in(self.number, size), *loop.assignment.even_share(size)]:
             self._loaded[number] = self._read(number)
         loop.assignment.end()
         loop.member.liveness.note_point(self.number - 1, StepPart.SNAPSHOT)
@@ -119,7 +120,7 @@ class Step(SharedBatches):
 
     def _any_loaded(self, number: int) -> Any:
         """Return any batch of the step, and disturb neither the batches that are loaded ahead nor the generators."""
-        batches = self._loop.batches
+        batches = self._loop.data.batches
         if number not in self._loaded:
             with restoring(GLOBAL_GENERATORS):
                 if batches.stream is not None:
@@ -175,7 +176,7 @@ class Step(SharedBatches):
             return
         sums = self._begin_pass()
         forms_before = forms_in(caller)
-        is_watched = loop.kind.is_of_framework and loop.ranks.are_own and self.number.bit_count() == 1
+        is_watched = loop.status.kind.is_of_framework and loop.ranks.are_own and self.number.bit_count() == 1
         have_iterators_moved = loop.script.watch_iterators() if is_watched else bool
         try:
             with loop.status.computing():
@@ -195,7 +196,7 @@ class Step(SharedBatches):
         loop.once.learn(self._pass.once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()
-        if loop.kind.reads_gradients:
+        if loop.status.kind.reads_gradients:
             loop.ranks.step_copies.after_backward()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
         loop.replay.resume()
@@ -206,10 +207,10 @@ class Step(SharedBatches):
         A framework runs hooks between the start of a step and its batches, so a replacement joins only behind these.
         """
         loop = self._loop
-        if not (loop.kind.is_of_framework and loop.ranks.catch_up.join_here()):
+        if not (loop.status.kind.is_of_framework and loop.ranks.catch_up.join_here()):
             return False
-        if loop.batches.stream:
-            loop.batches.stream.begin_step((self.epoch, self.batches[0]), keeps_last=False)
+        if loop.data.batches.stream:
+            loop.data.batches.stream.begin_step((self.epoch, self.batches[0]), keeps_last=False)
         return True
 
     def _any_batch(self) -> Iterator[Any]:
@@ -217,7 +218,7 @@ class Step(SharedBatches):
 
         The script may use variables that it sets in the loop over batches.
         """
-        batch = self._loop.batches.get((self.epoch, self.batches[0]))
+        batch = self._loop.data.batches.get((self.epoch, self.batches[0]))
         with self._loop.opening(0):
             yield batch
 
@@ -225,7 +226,7 @@ class Step(SharedBatches):
         """Reset all parts of the loop for a new pass over this step's batches, and return the empty gradient sums."""
         loop = self._loop
         if not self.passes:
-            loop.unused_gradients.check(loop.epochs.batches_per_step)
+            loop.checks.unused_gradients.check(loop.data.epochs.batches_per_step)
             loop.kept.discard_gradients()
         if self.number.bit_count() == 1:  # steps 1, 2, 4, 8...: state carried between batches may show only later
             loop.gradients.is_determinism_checked = False
@@ -234,12 +235,12 @@ class Step(SharedBatches):
         self.whole = False
         loop.script.begin_pass(loop.row_size)
         if this_worker.is_unedited and loop.ranks.are_own and loop.must_check_determinism:
-            loop.hints.tell_any_script("determinism check", CHECKS_DETERMINISM)
+            loop.checks.hints.tell_any_script("determinism check", CHECKS_DETERMINISM)
         loop.assignment.begin(len(self.batches))
         loop.buffers.begin()
-        loop.comparison.begin()
+        loop.checks.comparison.begin()
         sums.begin(len(self.batches))
-        loop.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
+        loop.checks.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
         self._pass.begin(sums)
         return sums
 
@@ -278,7 +279,10 @@ class Step(SharedBatches):
             return
         loop = self._loop
         own_numbers = loop.assignment.missing()
-        for number in [*(pending[0] for pending in loop.rechecks.pending), *own_numbers]:  # in the order of loading
+        for number in [
+            *(pending[0] for pending in loop.checks.rechecks.pending),
+            *own_numbers,
+        ]:  # in the order of loading
             self._loaded[number] = self._load(number)
         self._counts |= {number: self._count_of(self._loaded[number]) for number in own_numbers}
         own_counts = [[number, self._counts[number]] for number in {*own_numbers, *loop.assignment.done}]
@@ -302,7 +306,9 @@ class Step(SharedBatches):
             sums.prepare_batch()
             batch = self._load(number)
             # A worker of a sharded model repeats its last batch while others compute that of a missing rank.
-            is_padding = loop.kind.is_of_framework and not loop.assignment.is_own and number in loop.assignment.done
+            is_padding = (
+                loop.status.kind.is_of_framework and not loop.assignment.is_own and number in loop.assignment.done
+            )
             is_hidden = loop.script.hides(number) or is_padding
             is_computed_twice = loop.must_check_determinism and not self._pass.rank_gradients.has_begun
             # The script has seen such a batch as a real rank.
@@ -317,14 +323,16 @@ class Step(SharedBatches):
             # A rank with a filler may wait in a collective for this one, and reduces nothing until then.
             if is_last and loop.engine.computes_alone and not loop.assignment.num_fillers:
                 sums.overlap_last_batch(self._pass.gradient_group(sums), self._weight_of_gradients)
-            watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_computed_twice else None
-            yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number), watcher=watcher)
+            watcher = loop.gradients.record_flow(loop.checks.rechecks.place_in_script) if is_computed_twice else None
+            yield from self._compute(
+                number, batch, is_compared=loop.checks.rechecks.is_compared(number), watcher=watcher
+            )
             loop.buffers.end_batch(number if loop.assignment.counts else None)
             if is_computed_twice:
                 loop.gradients.carried_values = loop.script.carried_values()
-                loop.gradients.compare_computations(defers=loop.rechecks.reviews_determinism)
+                loop.gradients.compare_computations(defers=loop.checks.rechecks.reviews_determinism)
                 self._pass.repeated_batch = number
-                loop.hints.tell_of_counters(loop.gradients.carried_values)
+                loop.checks.hints.tell_of_counters(loop.gradients.carried_values)
             loop.script.put_back()
             if loop.assignment.counts:
                 self._accumulate(sums, number, is_last=is_last)
@@ -358,7 +366,7 @@ class Step(SharedBatches):
         """Add filler batches, which count as nothing, so that every rank comes to the collectives of the last round."""
         loop = self._loop
         size = loop.ranks.size or loop.ranks.sharded.size // loop.assignment.partners
-        always_fills = loop.ranks.are_own and size > 1 and not loop.kind.is_of_framework
+        always_fills = loop.ranks.are_own and size > 1 and not loop.status.kind.is_of_framework
         loop.assignment.fill_last_round(size if always_fills else loop.collectives.round_size)
 
     def _load_filler(self, number: int) -> Any:
@@ -366,7 +374,7 @@ class Step(SharedBatches):
 
         For a stream, it is a copy of the step's last batch.
         """
-        batches = self._loop.batches
+        batches = self._loop.data.batches
         if batches.stream is None:
             return batches.get_without_processes((self.epoch, (number - len(self.batches)) % self.batches.stop))
         return copy.deepcopy(self._load(len(self.batches) - 1))
@@ -377,13 +385,13 @@ class Step(SharedBatches):
         They come first, while the sums are empty and take no memory.
         """
         loop = self._loop
-        while loop.rechecks.pending and (loop.assignment.missing() or not loop.engine.computes_alone):
-            number, log = loop.rechecks.pending[0]
+        while loop.checks.rechecks.pending and (loop.assignment.missing() or not loop.engine.computes_alone):
+            number, log = loop.checks.rechecks.pending[0]
             batch = self._load(number)
             watcher = log.recording() if log else self._guard_of_first_batch()
             loop.script.snapshot_before_batch(is_first_batch=not self._pass.has_handed_out)
             yield from self._compute_in_vain(number, batch, is_compared=True, watcher=watcher)
-            del loop.rechecks.pending[0]
+            del loop.checks.rechecks.pending[0]
 
     def _compute_stand_in(self) -> Iterator[Any]:
         """Yield the step's first batch without effect. The script counts it only if this worker has no other."""
@@ -413,7 +421,7 @@ class Step(SharedBatches):
         loop.gradients.begin_batch(is_compared=is_compared)
         yield from self._hand_out(number, batch, watcher)
         if (digests := loop.gradients.end_batch(self._weight)) is not None:
-            loop.rechecks.add_result(number, digests)
+            loop.checks.rechecks.add_result(number, digests)
 
     def _load(self, number: int) -> Any:
         """Return a batch of the step by its number.
@@ -432,11 +440,11 @@ class Step(SharedBatches):
         member.keep_pace()
         member.liveness.note_loading(self.number - 1)
         batch = self._read(number)
-        is_kept = loop.batches.stream is not None  # a stream caches its batches, which the script may modify
-        return copy.deepcopy(batch) if is_kept and loop.rechecks.is_checked else batch
+        is_kept = loop.data.batches.stream is not None  # a stream caches its batches, which the script may modify
+        return copy.deepcopy(batch) if is_kept and loop.checks.rechecks.is_checked else batch
 
     def _read(self, number: int) -> Any:
-        return self._loop.batches.get((self.epoch, self.batches[number]))
+        return self._loop.data.batches.get((self.epoch, self.batches[number]))
 
     def _compute_for_determinism_check(self, number: int, batch: Any) -> Iterator[Any]:
         """Yield a batch for the first of the determinism check's two computations.
@@ -444,7 +452,7 @@ class Step(SharedBatches):
         Only the digests of its gradients stay.
         """
         loop = self._loop
-        watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) or self._guard_of_first_batch()
+        watcher = loop.gradients.record_flow(loop.checks.rechecks.place_in_script) or self._guard_of_first_batch()
         self._begin_batch()  # or it would log into the results of the batch before
         with assigned(loop.gradients, is_first_of_two=True):
             yield from self._hand_out(number, batch, watcher)

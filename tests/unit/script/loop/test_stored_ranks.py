@@ -19,7 +19,7 @@ def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_bac
         model[1].place = value
         loop = SimpleNamespace(
             assignment=SimpleNamespace(turn=rank),
-            kind=SimpleNamespace(is_of_framework=not real_ranks),
+            status=SimpleNamespace(kind=SimpleNamespace(is_of_framework=not real_ranks)),
             kept=SimpleNamespace(modules=[model]),
             ranks=SimpleNamespace(size=real_ranks, sharded=SimpleNamespace(size=0)),
             workers=SimpleNamespace(is_first=not rank),
