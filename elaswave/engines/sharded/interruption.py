@@ -70,7 +70,7 @@ class Interruption(SnapshotPart):
         finally:
             self.is_within_batches = False
         if not loop.status.step_is_abandoned:
-            loop.status.present_step._pass.begin_anew(engine.gradients.open())
+            loop.status.present_step._begin_pass_anew(engine.gradients.open())
             loop.checks.rechecks.skip_drawn_checks(loop.status.present_step.number)
         return not loop.status.step_is_abandoned
 

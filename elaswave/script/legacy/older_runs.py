@@ -18,7 +18,8 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.core.member import Member
+    from elaswave.script.loop.data import LoopData
 
 RUNS_MAX = 16  # earlier ones whose events are searched
 HEAD_BYTES = 1 << 20  # of a file of events; the run's config is among the first
@@ -55,33 +56,34 @@ def _planned_in(path: Path) -> int | None:
     return as_integer(as_mapping(as_mapping(config).get("training")).get("steps"))
 
 
-def check_step_size(loop: "Loop") -> None:
+def check_step_size(
+    member: "Member", data: "LoopData", state: Mapping[str, Any] | None, workers: int, *, informs_user: bool
+) -> None:
     """Refuse or warn if the steps may have another size than in a run that showed scripts a world size of 1.
 
-    This follows the job's search for a checkpoint of its own. The framework has counted its steps, so their size is
-    fixed.
+    This follows the job's search for a checkpoint of its own, whose `state` is None if it has found none. `workers` is
+    the script's world size. The framework has counted its steps, so their size is fixed.
     """
-    workers = loop.status.kind.world_size
     if workers == 1:
         return
-    loader = loop.data.batches.loader
+    loader = data.batches.loader
     asked = batch_size_of(loader)
-    sizes = [] if asked is None or loop.data.batches.stream else undivided(asked, workers)
-    other_sizes = cache(partial(sizes_by_identity, loader, [size for size in sizes if size != asked], loop.data.seed))
-    state = loop.checkpointing.loaded_state
+    sizes = [] if asked is None or data.batches.stream else undivided(asked, workers)
+    other_sizes = cache(partial(sizes_by_identity, loader, [size for size in sizes if size != asked], data.seed))
     if state is None:
-        _tell_of_passed_checkpoint(loop, other_sizes)
+        _tell_of_passed_checkpoint(member, other_sizes, informs_user=informs_user)
     elif corrections.saw_one_process(state, workers):
-        _check_resumed(loop, state, other_sizes)
+        _check_resumed(member, data, state, other_sizes, informs_user=informs_user)
 
 
-def _tell_of_passed_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[str, int]]) -> None:
+def _tell_of_passed_checkpoint(
+    member: "Member", other_sizes: Callable[[], Mapping[str, int]], *, informs_user: bool
+) -> None:
     """Warn if `auto` has passed over a checkpoint that has the same data in batches of another size.
 
     `auto` takes it for that of another training, which it may be.
     """
-    member = loop.member
-    if member.config.checkpoint.resume != folders.AUTO or member.config.checkpoint.folder or not loop.workers.is_first:
+    if member.config.checkpoint.resume != folders.AUTO or member.config.checkpoint.folder or not informs_user:
         return
     folder = folders.find_resumable(
         member.config, member.run_folder, lambda manifest: "" if manifest.corpus in other_sizes() else "with other data"
@@ -90,18 +92,25 @@ def _tell_of_passed_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[s
         log.warning(OTHER_SIZE.format(folder=folder, size=size))
 
 
-def _check_resumed(loop: "Loop", state: Mapping[str, Any], other_sizes: Callable[[], Mapping[str, int]]) -> None:
+def _check_resumed(
+    member: "Member",
+    data: "LoopData",
+    state: Mapping[str, Any],
+    other_sizes: Callable[[], Mapping[str, int]],
+    *,
+    informs_user: bool,
+) -> None:
     """Raise ConfigError if the resumed checkpoint has had another batch size, and warn if the step size is in doubt."""
-    folder = loop.member.checkpoints.origin
+    folder = member.checkpoints.origin
     assert folder is not None
-    asked = batch_size_of(loop.data.batches.loader)
+    asked = batch_size_of(data.batches.loader)
     identity = read_manifest(folder).corpus
-    has_same_batches = identity == loop.member.data_identity and not loop.data.batches.stream
+    has_same_batches = identity == member.data_identity and not data.batches.stream
     if not has_same_batches and (size := other_sizes().get(identity)):
         raise ConfigError("DataLoader.batch_size", asked, OTHER_SIZE.format(folder=folder, size=size))
-    if not loop.workers.is_first:
+    if not informs_user:
         return
     if not has_same_batches:
         log.warning(corrections.unknown_size(asked))
-    if state["per_step"] > loop.data.request.batches_per_step:
-        log.warning(OTHER_ACCUMULATION.format(now=loop.data.request.batches_per_step, before=state["per_step"]))
+    if state["per_step"] > data.request.batches_per_step:
+        log.warning(OTHER_ACCUMULATION.format(now=data.request.batches_per_step, before=state["per_step"]))

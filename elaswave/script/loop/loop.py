@@ -165,7 +165,7 @@ class Loop:
         self.workers.after_recovery = self.ranks.after_recovery
         self.replayed = ReplayedSteps(self)
         self.carried_gradients = CarriedGradients(member, kept, self.replay, self.status)
-        self.reports = Reports(member, self.workers)
+        self.reports = Reports(member, self.workers, self.script, self.status, self.data)
         self.files = Files(self)
         self.kernels = Kernels(member, kept, self.workers, self.status, self._note_noise)
         self.once = Once(member, self.workers, self.replay, self.status, self.generators, self.seed_generators)
@@ -273,7 +273,7 @@ class Loop:
             self.data.epochs, last_done_step=self.member.step, next_batch=(epoch, number), epoch_size=size
         )
         if self.data.epochs.last_step != last_step_before:
-            self.reports.update_config(self)
+            self.reports.update_config()
         return self.member.step < self.data.epochs.last_step
 
     def _next_batches(self) -> tuple[int, range]:
@@ -289,7 +289,7 @@ class Loop:
         )  # one more, to see if the data ends
         if num_left <= self.data.epochs.batches_per_step:
             self.data.epochs = replace(self.data.epochs, final_step=self.member.step + (num_left > 0))
-            self.reports.update_config(self)
+            self.reports.update_config()
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:

@@ -12,12 +12,14 @@ from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
 from elaswave.run.run_folder import CONFIG_FILE, write_config
 from elaswave.script.data.epochs import Epochs
+from elaswave.script.loop.data import LoopData
 from elaswave.script.loop.main_worker.trackers import Trackers
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.variables.script import Script
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
-    from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.membership.workers import ActiveWorkers
     from elaswave.script.loop.steps.step import Step
 
@@ -33,9 +35,14 @@ class Reports:
 
     _epochs: Epochs
 
-    def __init__(self, member: "Member", workers: "ActiveWorkers") -> None:
+    def __init__(
+        self, member: "Member", workers: "ActiveWorkers", script: Script, status: LoopStatus, data: LoopData
+    ) -> None:
         self._member = member
         self._workers = workers
+        self._script = script
+        self._status = status
+        self._data = data
         self.trackers = Trackers(member.training_index)
         self._loop_number = 0  # 0 while the loop may be the whole training
         self.voted_epoch = 0  # the membership epoch of the job's last ballots
@@ -45,12 +52,12 @@ class Reports:
         self.loaded_step = -1  # of a checkpoint that the script has loaded itself
         self.snapshot_fields: SnapshotFields = {}  # of the next commit
 
-    def update_config(self, loop: "Loop", steps: int | None = None) -> None:
+    def update_config(self, steps: int | None = None) -> None:
         """Update the config: it has the last step of the present loop, or the given number of steps."""
         member = self._member
         # A loop over a prepared loader is one epoch, and only the script knows how many follow.
-        self._loop_number = loop.status.index + 1 if loop.status.index or loop.script.is_batchwise else 0
-        self._epochs = epochs = loop.data.epochs
+        self._loop_number = self._status.index + 1 if self._status.index or self._script.is_batchwise else 0
+        self._epochs = epochs = self._data.epochs
         self._first_last_step = epochs.last_step if self._first_last_step < 0 else self._first_last_step
         self._batches_per_step = self._batches_per_step or epochs.batches_per_step
         last_step = epochs.last_step if steps is None else steps

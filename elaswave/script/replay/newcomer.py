@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import torch
@@ -10,14 +11,19 @@ from elaswave.base.clock import Deadline
 from elaswave.base.heap import live_instances
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
+from elaswave.core.member import Member
 from elaswave.launch.worker import arrival, understudy
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import StepPart
 from elaswave.script.loop.main_worker.succession import as_successor
+from elaswave.script.loop.membership.workers import ActiveWorkers
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.replay.rank_catch_up import RankCatchUp
+from elaswave.script.replay.replay import Replay
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.membership.boundaries import Boundaries
 
 STANDBY_WRITERS = Patch(
     name="standby-writers",
@@ -35,18 +41,31 @@ WRITER_MODULES = ("torch.utils.tensorboard.writer", "tensorboardX.writer")
 class Newcomer:
     """Gets the journal's lines and the state for a process that lacks them, and keeps it in the job meanwhile."""
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
-        self.member = loop.member
-        self._workers = loop.workers
-        self._clock = loop.member.recorder.clock
+    def __init__(
+        self,
+        member: Member,
+        workers: ActiveWorkers,
+        replay: Replay,
+        status: LoopStatus,
+        boundaries: "Boundaries",
+        catch_up: RankCatchUp,
+        move_to: Callable[[int], None],
+    ) -> None:
+        self.member = member
+        self._workers = workers
+        self._replay = replay
+        self._status = status
+        self._boundaries = boundaries
+        self._catch_up = catch_up
+        self._move_to = move_to
+        self._clock = member.recorder.clock
         self._report_at_s = 0.0
         self._print_at_s: float | None = None
 
     @property
     def is_past_safe_point(self) -> bool:
         """Whether this replacement has passed its rank's safe point, and runs the script with the true values."""
-        return self._loop.ranks.catch_up.is_past_safe_point
+        return self._catch_up.is_past_safe_point
 
     def wait(self, *, can_join: bool) -> None:
         """Do the next thing that brings this process further lines of the journal, or the state.
@@ -55,18 +74,18 @@ class Newcomer:
         asks the others to admit it. `can_join`: the script is between two steps.
         """
         member = self.member
-        if member.view is None and as_successor.get_events(self._loop):
+        if member.view is None and as_successor.get_events(member, self._replay):
             return
         if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
             self._stand_by(member.client)
         step = member.step
-        self._loop.move_to(0)  # reports and injected faults recognize a worker without the state by step 0
+        self._move_to(0)  # reports and injected faults recognize a worker without the state by step 0
         if member.view is None:
-            self._loop.boundaries.begin_training()
+            self._boundaries.begin_training()
         else:
-            self._loop.boundaries.admission.ask_to_join(can_join=can_join)
-        if not self._workers.has_state or self._loop.status.is_initial_worker:
-            self._loop.move_to(step)
+            self._boundaries.admission.ask_to_join(can_join=can_join)
+        if not self._workers.has_state or self._status.is_initial_worker:
+            self._move_to(step)
 
     def keep_up(self) -> None:
         """Report the replay's progress and follow new views, between two lines of the journal.
@@ -80,17 +99,17 @@ class Newcomer:
         self._report_at_s = now_s + REPORT_EVERY_S
         self._print_progress(now_s)
         member.liveness.note_point(0, StepPart.SNAPSHOT)
-        if self._loop.replay.is_resuming:  # the others may be through with the same steps, and wait
+        if self._replay.is_resuming:  # the others may be through with the same steps, and wait
             member.mesh.announce_progress()
-            self._loop.member.restart.follow_others()
+            member.restart.follow_others()
         step = member.step
-        self._loop.move_to(0)
-        self._loop.boundaries.admission.follow_views()  # at step 0, as a worker without the state must report
-        self._loop.move_to(step)
+        self._move_to(0)
+        self._boundaries.admission.follow_views()  # at step 0, as a worker without the state must report
+        self._move_to(step)
 
     def _print_progress(self, now_s: float) -> None:
         """Log how far the replay has come, every `PRINT_EVERY_S` seconds; a shorter replay logs nothing."""
-        replay = self._loop.replay
+        replay = self._replay
         if self._print_at_s is not None and now_s < self._print_at_s:
             return
         if self._print_at_s is not None and (self._workers.is_first or not replay.is_resuming):
@@ -105,8 +124,8 @@ class Newcomer:
         The standby waits before the first step.
         """
         _close_writers()
-        if self._loop.replay.is_recorded:
-            self._loop.replay.shortcuts.prepare()
+        if self._replay.is_recorded:
+            self._replay.shortcuts.prepare()
         while True:
             if client.local_rank is None:
                 understudy.announce_copy()

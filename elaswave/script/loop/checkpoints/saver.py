@@ -144,22 +144,23 @@ def start_training(loop: "Loop") -> int:
     """
     training = loop.member.config.training
     loop.checkpointing.saver.informs_user = loop.workers.is_first
-    loop.checkpointing.loaded_state = loop.checkpointing.saver.resume(
+    state = loop.checkpointing.saver.resume(
         loop.cursor.script_seed,
         None if loop.engine.computes_alone else loop.workers.group,
         is_reviewed=loop.checks.rechecks.referee.going_back.search is not None,
     )
-    check_step_size(loop)
+    loop.checkpointing.loaded_state = state
+    check_step_size(loop.member, loop.data, state, loop.status.kind.world_size, informs_user=loop.workers.is_first)
     loop.status.is_initial_worker = True
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
         loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
-    if loop.checkpointing.loaded_state is None:
+    if state is None:
         return loop.status.index
-    if loop.status.has_skipped_epochs and loop.checkpointing.loaded_state["loop"] != loop.status.first_index:
+    if loop.status.has_skipped_epochs and state["loop"] != loop.status.first_index:
         why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
         raise ConfigError(RESUME_SETTING, str(loop.member.checkpoints.origin), why)
-    inherit_script_state(loop, loop.checkpointing.loaded_state)
-    return loop.checkpointing.loaded_state["loop"]
+    inherit_script_state(loop, state)
+    return state["loop"]
 
 
 def loop_to_resume(loop: "Loop") -> int:

@@ -84,7 +84,7 @@ class BatchCollectives:
         self._are_of_script = False  # the script's own code calls collectives, and may keep their results
         self._own_round_size = 0  # like `round_size`, but as seen by this worker alone
         self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
-        self._stored_ranks = StoredRanks(loop)
+        self._stored_ranks = StoredRanks(loop.kept, loop.workers, loop.status)
         self._batch: OpenBatch | None = None
         self._knowledge = dict[RoundPosition, Knowledge]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number
@@ -337,7 +337,8 @@ class BatchCollectives:
         size = self.round_size or self._own_round_size
         if not size:
             return None
-        return [size, self._has_script_called, has_guesses, self._stored_ranks.report(), self._has_results]
+        stored_ranks = self._stored_ranks.report(self._loop.assignment)
+        return [size, self._has_script_called, has_guesses, stored_ranks, self._has_results]
 
     def review(self, reports: Sequence[Any]) -> dict[RoundPosition, Knowledge] | None:
         """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
@@ -348,7 +349,7 @@ class BatchCollectives:
         if not any(reports):
             return None
         sizes, of_script, guessed, stored_ranks, _ = zip(*filter(None, reports), strict=True)
-        self._stored_ranks.review(stored_ranks)
+        self._stored_ranks.review(stored_ranks, self._loop.ranks)
         has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
         self._learn(max(sizes), any(of_script))
         knowledge = self._gather_round_results() if any(guessed) else {}

@@ -19,13 +19,17 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base import omissions
 from elaswave.base.user_code import stack_from
+from elaswave.core.member import Member
 from elaswave.errors import NotElastic
+from elaswave.script.loop.data import LoopData
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.replay.replay import Replay
 from elaswave.script.uses.scopes import scope_of
 from elaswave.script.uses.taint import IsMonitored, first_escape
 from elaswave.state import states
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.ranks.ranks import Ranks
 
 SITES_MAX = 1000
 MAY_STEER = "the result of {call} may steer the training at {escape}"
@@ -66,8 +70,12 @@ class Steering:
         monitors_metric_object: the framework acts on a metric that gathers its own states, as those of torchmetrics do.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, member: Member, replay: Replay, status: LoopStatus, data: LoopData, ranks: "Ranks") -> None:
+        self._member = member
+        self._replay = replay
+        self._status = status
+        self._data = data
+        self._ranks = ranks
         self.why_unshrinkable = ""
         self.finding = ""
         self.is_monitored: IsMonitored = lambda _: True
@@ -112,7 +120,6 @@ class Steering:
 
         Raises NotElastic if the training must not go on with it. `present` has the values that it is made from.
         """
-        loop = self._loop
         if not site.escape:
             return ""
         if not site.has_differed and (site.visits or len(present) > 1) and self._are_alike(present):
@@ -121,7 +128,7 @@ class Steering:
             self._behind_training = site
             return ""
         self.finding = self.finding or str(site)
-        if loop.ranks.lack_workers:
+        if self._ranks.lack_workers:
             raise self._refusal(site)
         return WEIGHTS_MAY_DIFFER.format(steers=site)
 
@@ -135,22 +142,21 @@ class Steering:
 
         Such a result was tolerated only because no further step seemed to follow.
         """
-        if not self._loop.ranks.lack_workers:
-            self._last_complete_step = self._loop.member.step
+        if not self._ranks.lack_workers:
+            self._last_complete_step = self._member.step
         elif self._behind_training is not None:
             raise self._refusal(self._behind_training)
 
     def _refusal(self, site: Site) -> NotElastic:
-        remedy = RESUME_WITH_ALL.format(size=self._loop.status.kind.world_size, step=self._last_complete_step)
+        remedy = RESUME_WITH_ALL.format(size=self._status.kind.world_size, step=self._last_complete_step)
         return NotElastic("a collective", site.call, LACKS_RANK.format(escape=site.escape), remedy)
 
     def _may_train_on(self, frame: FrameType | None) -> bool:
         """Return whether the script is within its training loop, or within a loop around that."""
-        loop = self._loop
-        if loop.status.is_in_step or frame is None:
+        if self._status.is_in_step or frame is None:
             return True
-        if loop.status.kind.is_of_framework or not (loop.ranks.size or loop.ranks.sharded.size):
-            return loop.member.step < loop.data.epochs.last_step and not loop.status.is_left
+        if self._status.kind.is_of_framework or not (self._ranks.size or self._ranks.sharded.size):
+            return self._member.step < self._data.epochs.last_step and not self._status.is_left
         for caller in stack_from(frame):
             if (scope := scope_of(caller.f_code)) is not None and scope.loops_around(caller.f_lineno):
                 return True
@@ -159,5 +165,5 @@ class Steering:
         return False
 
     def _are_alike(self, values: Collection[Any]) -> bool:
-        with self._loop.replay.unrecorded():
+        with self._replay.unrecorded():
             return len({states.as_text(value, sys.maxsize) for value in values}) <= 1

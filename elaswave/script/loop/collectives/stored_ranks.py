@@ -13,9 +13,13 @@ from typing import TYPE_CHECKING
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.kept import Kept
+from elaswave.script.loop.membership.workers import ActiveWorkers
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.steps.assignment import BatchAssignment
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.ranks.ranks import Ranks
 
 STORED_RANK = (
     "holds each worker's rank, and batches gather from all ranks. If the loss uses it, a worker that computes another "
@@ -33,8 +37,10 @@ class _Comparison(Enum):
 class StoredRanks:
     """Compares the models' integers with the workers' ranks, once, in the first pass in which the script gathers."""
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, kept: Kept, workers: ActiveWorkers, status: LoopStatus) -> None:
+        self._kept = kept
+        self._workers = workers
+        self._status = status
         self._comparison = _Comparison.NOT_NEEDED
 
     def note_gather(self) -> None:
@@ -42,20 +48,20 @@ class StoredRanks:
         if self._comparison is _Comparison.NOT_NEEDED:
             self._comparison = _Comparison.DUE
 
-    def report(self) -> list[str] | None:
+    def report(self, assignment: BatchAssignment) -> list[str] | None:
         """Return the attributes of the kept modules that equal this worker's rank, if the comparison is due."""
         if self._comparison is not _Comparison.DUE:
             return None
-        rank = self._loop.assignment.turn
+        rank = assignment.turn
         return [
             f"{path}.{name}"
-            for model in self._loop.kept.modules
+            for model in self._kept.modules
             for path, module in model.named_modules(prefix=type(model).__name__)
             for name, value in vars(module).items()
             if type(value) is int and value == rank
         ]
 
-    def review(self, reports: Sequence[Sequence[str] | None]) -> None:
+    def review(self, reports: Sequence[Sequence[str] | None], ranks: "Ranks") -> None:
         """Warn of an attribute that all workers report; raise NotElastic if the script should and can fall back.
 
         It needn't if survivors wait for a replacement, as in a script's own loop.
@@ -65,10 +71,9 @@ class StoredRanks:
         if len(reports) < 2 or not all(reports):
             return
         if paths := set[str].intersection(*({*(report or ())} for report in reports)):
-            ranks = self._loop.ranks
             refusal = NotElastic("the attribute", min(paths), *STORED_RANK)
-            keeps_ranks = (ranks.size or ranks.sharded.size) and not self._loop.status.kind.is_of_framework
+            keeps_ranks = (ranks.size or ranks.sharded.size) and not self._status.kind.is_of_framework
             if this_worker.is_unedited and this_worker.may_fall_back and not keeps_ranks:
                 raise refusal
-            if self._loop.workers.is_first:
+            if self._workers.is_first:
                 worker_log.warning(str(refusal))

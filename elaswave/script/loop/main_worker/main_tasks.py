@@ -269,7 +269,7 @@ class MainTasks:
         loop = self.last_loop()
         if loop is None or not self._may_be_point():
             return None
-        point = points.pass_site(loop, site)
+        point = points.pass_site(loop.replay, site)
         if as_successor.is_on_its_way():
             as_successor.pass_point(loop, point)
         elif self._view_without_main() is not None:

@@ -25,6 +25,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.log import Notices, worker_log
+from elaswave.core.member import Member
 from elaswave.core.waiting import POLL_S, poll_peers, wait_alone
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import write_sandbox
@@ -32,6 +33,7 @@ from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.main_worker.handover import Answer, Handover, Point, Request, SuccessorRole
+from elaswave.script.replay.replay import Replay
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -51,9 +53,9 @@ class Points:
         self._place = -1, -1
         self._times = Counter[str]()
 
-    def pass_site(self, loop: "Loop", site: str) -> Point:
+    def pass_site(self, replay: Replay, site: str) -> Point:
         """Count that the script passes a call site, and return a name for this visit that a replay gives it, too."""
-        if (place := loop.replay.place) != self._place:
+        if (place := replay.place) != self._place:
             self._place = place
             self._times.clear()
         self._times[site] += 1
@@ -83,7 +85,7 @@ class Leader:
 
     def hand_over(self, loop: "Loop", point: Point) -> Answer | None:
         """Let the successor do the main worker's part of the code from here on, and wait; None if it doesn't."""
-        handover = self._open(loop)
+        handover = self._open(loop.member)
         if handover is None or self._is_busy or not _can_hand_over(loop):
             return None
         section = *loop.replay.place, loop.member.has_finished  # the successor runs on until it needs the next event
@@ -105,9 +107,9 @@ class Leader:
                 self.close()
         return answer
 
-    def invite(self, loop: "Loop") -> None:
+    def invite(self, member: Member) -> None:
         """Ask the successor to join, while all workers wait between two steps."""
-        if (handover := self._open(loop)) is not None and not self._has_invited:
+        if (handover := self._open(member)) is not None and not self._has_invited:
             self.forget_state()
             with suppress(OSError, RuntimeError):  # such as a full disk; this is called again
                 handover.send(JOIN)
@@ -121,15 +123,15 @@ class Leader:
             self._has_invited = False
             self.forget_state()
 
-    def _open(self, loop: "Loop") -> Handover | None:
+    def _open(self, member: Member) -> Handover | None:
         """Return the folder through which this worker talks to the main worker's successor; None if there is none.
 
         The user is told once that the job waits for that successor.
         """
-        view = loop.member.client.newest_view
+        view = member.client.newest_view
         if view.successor is not None and self._notices.claim(view.main):
             worker_log.info(WAITING)
-        handover = Handover.of(view, loop.member.run_folder)
+        handover = Handover.of(view, member.run_folder)
         if handover is not None and handover != self._handover:
             self.close()
             self._handover = handover
@@ -202,23 +204,23 @@ class Successor(SuccessorRole):
         """Return whether this process is a successor of the main worker that has not joined yet."""
         return not self._has_joined and successor.is_successor()
 
-    def get_events(self, loop: "Loop") -> bool:
+    def get_events(self, member: Member, replay: Replay) -> bool:
         """Wait for further events of the journal, once the script has used the known ones.
 
         Returns False if it is time to join.
         """
-        client = loop.member.client
+        client = member.client
         if not self.is_on_its_way() or not isinstance(client, NodeClient) or self._request.events is None:
             return False
         if self._loaded_state != self._request.state:
-            raise Differs(MISSED) if loop.replay.num_skipped else Fenced(f"the successor {MISSED}")
+            raise Differs(MISSED) if replay.num_skipped else Fenced(f"the successor {MISSED}")
         self._answer(has_ended=False)
-        self._name, self._request = self._next_request(loop, client)
+        self._name, self._request = self._next_request(member, client)
         if self._request.events is not None:
-            loop.replay.borrow(self._request.journal, self._request.events)
+            replay.borrow(self._request.journal, self._request.events)
         return self._request.events is not None
 
-    def _next_request(self, loop: "Loop", client: NodeClient) -> tuple[str, Request]:
+    def _next_request(self, member: Member, client: NodeClient) -> tuple[str, Request]:
         """Wait for the survivor's next request and return it with its name, or `JOIN` if there is no handover.
 
         The node ends a successor that waits for longer than `start_timeout_s` without having taken over.
@@ -229,20 +231,20 @@ class Successor(SuccessorRole):
                 view = news.view
                 if view is None or view.successor is None or view.successor.node_id != client.node_id:
                     return "", JOIN
-                self._handover = Handover.of(view, loop.member.run_folder)
+                self._handover = Handover.of(view, member.run_folder)
                 if self._handover is None:
                     return "", JOIN
             if self._handover is not None and (received := self._handover.receive(self._name)) is not None:
                 return received
-            loop.member.mesh.poll(POLL_S)
+            member.mesh.poll(POLL_S)
 
-    def wait_for_state(self, loop: "Loop") -> None:
+    def wait_for_state(self, replay: Replay) -> None:
         """Wait after an optimizer's step until the survivor has come here, too, and has written its state.
 
         This process has stepped without the real gradients.
         """
-        while self.has_taken_over and self._loaded_state == self._request.state and loop.replay.is_at_pending:
-            loop.replay.wait_for_more()
+        while self.has_taken_over and self._loaded_state == self._request.state and replay.is_at_pending:
+            replay.wait_for_more()
 
     def pass_point(self, loop: "Loop", point: Point) -> None:
         """Become the main worker, if the survivor has left its state here."""

@@ -347,7 +347,7 @@ class Boundaries:
         elif self._awaits_main:
             main_restart.between_steps(self._loop)
             if self._loop.is_main:
-                leader.invite(self._loop)
+                leader.invite(member)
             poll_peers(self._member)
         elif engine.must_wait_for_workers() or self._awaits_ranks():
             poll_peers(self._member)

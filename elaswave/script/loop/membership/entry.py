@@ -166,11 +166,14 @@ class LoopEntry:
         num_steps = (
             loop.data.epochs.last_step - loop.data.epochs.steps_before
         )  # differs if workers have loaded different states
-        loop.reports.update_config(loop, num_steps)
+        loop.reports.update_config(num_steps)
         member.prepare_offer()
         loop.replayed.fallback.watch()
         main_tasks.follow(loop)
-        loop.replay.begin_training(loop.workers, Newcomer(loop), is_later=member.interim_membership is not None)
+        newcomer = Newcomer(
+            member, loop.workers, loop.replay, loop.status, loop.boundaries, loop.ranks.catch_up, loop.move_to
+        )
+        loop.replay.begin_training(loop.workers, newcomer, is_later=member.interim_membership is not None)
         if member.view is not None:
             loop.boundaries.begin_training()
 
@@ -224,7 +227,7 @@ class LoopEntry:
                 loop.member.step - loop.cursor.steps_before, per_step, loop.data.batches.size
             )
             loop.status.cursor = replace(loop.cursor, next_batch=next_batch)
-        loop.reports.update_config(loop)
+        loop.reports.update_config()
 
     def end_replay(self) -> None:
         """End the replay, as this process has the state and is where the others are."""

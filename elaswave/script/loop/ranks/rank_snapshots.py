@@ -23,17 +23,23 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device_copies import PendingRead, finish_reads
 from elaswave.base.files import write_file
 from elaswave.base.log import Notices, worker_log
+from elaswave.core.member import Member
 from elaswave.core.waiting import POLL_S
+from elaswave.script.kept import Kept
 from elaswave.script.loop.collectives.passes import copy_of
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.ranks.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
 from elaswave.script.loop.ranks.schedules import Schedules
 from elaswave.script.loop.ranks.variable_samples import VariableSamples
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import Capture, RankValues, as_bytes, as_tensor, values_of
+from elaswave.script.variables.script import Script
 from elaswave.state import states
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.ranks.ranks import Ranks
 
 RESULTS_BYTES_MAX = 256 << 20
 DELETED_PATHS_MAX = 1 << 16  # that are remembered as differing, as a script may fill an emptied list again
@@ -103,9 +109,24 @@ class RankSnapshots:
 
     schedules: Schedules
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
-        self._own = loop.script.own_values
+    def __init__(
+        self,
+        member: Member,
+        kept: Kept,
+        script: Script,
+        replay: Replay,
+        workers: ActiveWorkers,
+        status: LoopStatus,
+        ranks: "Ranks",
+    ) -> None:
+        self._member = member
+        self._kept = kept
+        self._script = script
+        self._replay = replay
+        self._workers = workers
+        self._status = status
+        self._ranks = ranks
+        self._own = script.own_values
         self.point: SafePoint | None = None
         self.results: list[Any] | None = []
         self._results_bytes = 0
@@ -128,9 +149,9 @@ class RankSnapshots:
     def begin_loop(self) -> None:
         """Start to track the script's variables for a loop, and look for schedulers again if more objects are kept."""
         self._own.begin()
-        if len(self._loop.kept.objects) != self._num_kept:
-            self._num_kept = len(self._loop.kept.objects)
-            self.schedules = Schedules(self._loop.kept, self._loop.script)
+        if len(self._kept.objects) != self._num_kept:
+            self._num_kept = len(self._kept.objects)
+            self.schedules = Schedules(self._kept, self._script)
 
     def forget(self) -> None:
         """Forget the safe point when the ranks' mode changes, as when the job goes on without some ranks."""
@@ -145,7 +166,7 @@ class RankSnapshots:
 
         With `is_limited` the scan saves time; otherwise it compares everything.
         """
-        with self._loop.replay.unrecorded():
+        with self._replay.unrecorded():
             return self._own.capture(is_limited=is_limited)
 
     def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
@@ -155,7 +176,6 @@ class RankSnapshots:
         call `receive` or `commit_meeting` with the rows. The row is False if this rank would have to wait for a device,
         and `may_read` is false.
         """
-        loop = self._loop
         reads: Sequence[PendingRead] = ()
         if capture is None:
             capture = self.capture()
@@ -166,13 +186,13 @@ class RankSnapshots:
         if reads and not may_read:
             return False
         if reads:
-            with loop.replay.unrecorded():
-                finish_reads(reads, loop.member.mesh.read)
+            with self._replay.unrecorded():
+                finish_reads(reads, self._member.mesh.read)
         base = b"" if has_base else self._own.committed.encode()
         note = joined(self._samples.encode(), joined(base, capture.encode()))
-        point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
+        point = SafePoint([*self._members, self._count], [*self._replay.place], meeting)
         self._pending = Pending(point, capture, note, self._ring, self._sender_ranks)
-        return row_for(note, len(loop.workers.ids))
+        return row_for(note, len(self._workers.ids))
 
     def receive(self, rows: Sequence[Row]) -> None:
         """Receive the neighbours' notes, if all ranks have offered theirs. Collective; raises PeerLost.
@@ -184,27 +204,26 @@ class RankSnapshots:
             self._pending = None
             return
         assert pending is not None
-        large_notes = pending.ring.exchange_large_notes(self._loop.workers.group, pending.note, rows)
+        large_notes = pending.ring.exchange_large_notes(self._workers.group, pending.note, rows)
         self._pending = pending._replace(rows=rows, large_notes=large_notes)
 
     def exchange_after_evaluation(self) -> None:
         """Leave this rank's variables with its neighbours, for a later `commit`. Collective; raises PeerLost."""
-        self.receive(self._loop.workers.gather("leaves its variables", self.offer(Meeting.EVALUATION)))
+        self.receive(self._workers.gather("leaves its variables", self.offer(Meeting.EVALUATION)))
 
     def _note_members(self) -> bool:
         """Choose new neighbours if the members have changed, and return whether they have this rank's committed values.
 
         After a recovery they may lack some.
         """
-        loop = self._loop
-        workers = loop.workers
-        members = [loop.member.entered_epoch, len(workers.ids)]
+        workers = self._workers
+        members = [self._member.entered_epoch, len(workers.ids)]
         if members != self._members:
             self._members = members
             self._count = 0
             self._samples = VariableSamples()  # so that all count the same visits
-            self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
-            self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
+            self._ring = neighbours_in(self._workers, self._member.config.snapshot.copies)
+            self._sender_ranks = [self._ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
         return self.point is not None and self.point.serial[:-1] == members
 
     def commit_meeting(self, rows: Sequence[Row]) -> bool:
@@ -216,7 +235,7 @@ class RankSnapshots:
         if not all(rows):
             return False
         if not all(type(row) is str for row in rows):
-            self._loop.workers.group.barrier()  # `recover` can pass on only the notes in rows
+            self._workers.group.barrier()  # `recover` can pass on only the notes in rows
         self.commit()
         return True
 
@@ -269,7 +288,7 @@ class RankSnapshots:
     def _name_too_large(self, paths: Collection[str]) -> None:
         """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
         untold = sorted(filter(self._notices.claim, self._own.too_large.intersection(paths)))
-        if untold and self._loop.is_main:
+        if untold and self._status.is_main:
             worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
 
     def note_result(self, result: Any) -> None:
@@ -291,7 +310,7 @@ class RankSnapshots:
         """
         if self._before_update is None:
             self._before_update = self.capture()
-            self._loop.ranks.step_copies.are_wanted |= not self.differing.isdisjoint(self._before_update.paths)
+            self._ranks.step_copies.are_wanted |= not self.differing.isdisjoint(self._before_update.paths)
             self.sample_at("the update")
 
     def sample_at(self, place: str) -> None:
@@ -315,7 +334,7 @@ class RankSnapshots:
         newest = max(serials, key=lambda serial: serial or [])
         if serials.count(newest) == len(serials):
             return
-        group = self._loop.workers.group
+        group = self._workers.group
         source = serials.index(newest)
         rows = states.broadcast(group, [*self._rows] if group.rank == source else None, source)
         pending = self._pending
@@ -326,14 +345,13 @@ class RankSnapshots:
     def _encoded(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours at the safe point, by rank."""
         held = {rank: values.encode() for rank, values in self.held.items()}
-        return held | {self._loop.ranks.own: self._own.committed.encode()}
+        return held | {self._ranks.own: self._own.committed.encode()}
 
     @property
     def _is_beyond_step(self) -> bool:
         """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
-        loop = self._loop
         is_within_step = self.point is not None and self.point.meeting != Meeting.BETWEEN_STEPS
-        return loop.status.is_between_steps or (is_within_step and loop.status.present_step is None)
+        return self._status.is_between_steps or (is_within_step and self._status.present_step is None)
 
     def encoded_after_step(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.
@@ -345,7 +363,7 @@ class RankSnapshots:
         held = {rank: values_of(values.encode()) for rank, values in self.held.items()}
         for values in held.values():
             values.records |= alike
-        return {rank: values.encode() for rank, values in (held | {self._loop.ranks.own: present}).items()}
+        return {rank: values.encode() for rank, values in (held | {self._ranks.own: present}).items()}
 
     def describe_lost_changes(self) -> str:
         """Return what a checkpoint that is written without a rank lacks of the end of its step, as a clause."""
@@ -361,8 +379,8 @@ class RankSnapshots:
         This may wait for a device.
         """
         capture = capture or self.capture()
-        with self._loop.replay.unrecorded():
-            finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
+        with self._replay.unrecorded():
+            finish_reads(capture.pending_reads(), self._member.mesh.read)
             return values_of(self._own.committed.encode(), capture.encode())
 
     def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:
@@ -384,15 +402,14 @@ class RankSnapshots:
 
     def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
         """Return what the replacements of these ranks need beside the state; see `RankCatchUp`. Collective."""
-        loop = self._loop
         now = self.capture()
         capture = self._before_update or now
         own_row = {
             "held": {rank: as_tensor(self.held[rank].encode()) for rank in ranks if rank in self.held},
             "differing": sorted(self.differing),
-            "before_update": as_tensor(self.present_values(capture).encode()) if loop.workers.group.rank < 2 else None,
+            "before_update": as_tensor(self.present_values(capture).encode()) if self._workers.group.rank < 2 else None,
         }
-        rows = states.all_gather(loop.workers.group, own_row)
+        rows = states.all_gather(self._workers.group, own_row)
         self.differing.update(path for row in rows for path in row["differing"])
         first, *second = (values_of(as_bytes(row["before_update"])) for row in rows[:2])
         # One survivor can't show that a value is the same on all ranks, unless it has changed and agreed before.
@@ -429,7 +446,7 @@ class RankSnapshots:
         self._members = []  # forces a new choice of neighbours
         self._note_members()
         self._members = []  # and another one at the next meeting
-        group = self._loop.workers.group
+        group = self._workers.group
         notes = group.exchange_notes(self._own.committed.encode(), self._ring.receivers, self._ring.senders)
         self.held = {rank: values_of(note) for rank, note in zip(self._sender_ranks, notes, strict=True)}
 
@@ -440,14 +457,13 @@ class RankSnapshots:
 
         `earlier` has those of `encoded_after_step`, if this worker has taken them before.
         """
-        loop = self._loop
-        workers = loop.workers
-        missing = sorted({*range(loop.ranks.size)} - {*map(loop.ranks.rank_of, workers.ids)})
+        workers = self._workers
+        missing = sorted({*range(self._ranks.size)} - {*map(self._ranks.rank_of, workers.ids)})
         known = earlier or (self.encoded_after_step() if at_safe_point and self._is_beyond_step else self._encoded())
         own_data = (
-            known[loop.ranks.own] if at_safe_point else self.present_values(self.capture(is_limited=False)).encode()
+            known[self._ranks.own] if at_safe_point else self.present_values(self.capture(is_limited=False)).encode()
         )
-        of_ranks = {rank: known[rank] for rank in missing if rank in known} | {loop.ranks.own: own_data}
+        of_ranks = {rank: known[rank] for rank in missing if rank in known} | {self._ranks.own: own_data}
         self.for_checkpoint = {}
         if at_safe_point and workers.is_first and missing:
             self._name_compared_in_part(missing, self._own.compared_in_part())
@@ -463,7 +479,7 @@ class RankSnapshots:
         Each worker calls this at its own time, and the one that saves waits for up to `patience_s`. If it lacks a rank
         even then, `for_checkpoint` is empty.
         """
-        ranks = self._loop.ranks
+        ranks = self._ranks
         known = self.encoded_after_step() if self._is_beyond_step else self._encoded()
         paths = {rank: folder / str(rank) for rank in range(ranks.size)}
         folder.mkdir(exist_ok=True)
@@ -477,10 +493,10 @@ class RankSnapshots:
 
     def restore_stored(self) -> None:
         """Go on with this rank's values of the checkpoint that the run resumes from."""
-        if (stored := self.for_checkpoint.get(self._loop.ranks.own)) is not None:
+        if (stored := self.for_checkpoint.get(self._ranks.own)) is not None:
             values = values_of(as_bytes(stored))
             self._restore(values)
-            self._name_compared_in_part([self._loop.ranks.own], self._overlooked_arrays(values))
+            self._name_compared_in_part([self._ranks.own], self._overlooked_arrays(values))
 
     def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
         """Set the script's variables to these values, or only those in `paths`.
@@ -491,14 +507,14 @@ class RankSnapshots:
         self._restore(values, paths)
         if paths is None:
             doubtful = [*self._own.compared_in_part(), *self._overlooked_arrays(values)]
-            self._name_compared_in_part([self._loop.ranks.own], doubtful)
+            self._name_compared_in_part([self._ranks.own], doubtful)
 
     def _overlooked_arrays(self, values: RankValues) -> list[str]:
         """Return the paths of large arrays whose changes the values may lack.
 
         Another rank has changed them, perhaps through `.data`, and the values say nothing of them.
         """
-        changed = self._loop.script.changes.changed_elsewhere - {*values.paths, *values.left_out}
+        changed = self._script.changes.changed_elsewhere - {*values.paths, *values.left_out}
         return [path for path in self._own.arrays_compared_in_part() if path in changed]
 
     def _name_compared_in_part(self, ranks: Sequence[int], paths: Sequence[str]) -> None:
@@ -507,10 +523,9 @@ class RankSnapshots:
             worker_log.warning(COMPARED_IN_PART.format(rank=", ".join(map(str, ranks)), paths=format_paths(paths)))
 
     def _restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
-        loop = self._loop
-        with loop.replay.unrecorded():
-            if failed := self._own.restore(values, loop.member.device, paths):
-                worker_log.warning(NOT_SET.format(rank=loop.ranks.own, paths=format_paths(failed)))
+        with self._replay.unrecorded():
+            if failed := self._own.restore(values, self._member.device, paths):
+                worker_log.warning(NOT_SET.format(rank=self._ranks.own, paths=format_paths(failed)))
 
     def stored_paths(self) -> set[str]:
         """Return the paths of the variables that `for_checkpoint` has of any rank."""

@@ -93,11 +93,13 @@ class Ranks:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.snapshots = RankSnapshots(loop)
+        self.snapshots = RankSnapshots(
+            loop.member, loop.kept, loop.script, loop.replay, loop.workers, loop.status, self
+        )
         self.catch_up = RankCatchUp(loop)
-        self.sharded = ShardedRanks(loop)
-        self.steering = Steering(loop)
-        self.step_copies = StepCopies(loop)
+        self.sharded = ShardedRanks(loop.member, loop.engine, loop.script, loop.replay, loop.workers, loop.status, self)
+        self.steering = Steering(loop.member, loop.replay, loop.status, loop.data, self)
+        self.step_copies = StepCopies(loop.member, loop.kept, loop.replay, self)
         self.size = 0
         self.mode = Mode()
         self.why_unshrinkable: ConfigError | None = None
@@ -245,6 +247,8 @@ class Ranks:
         has_ranks = kind.driver is Driver.PREPARED_LOADER or (kind.is_of_framework and kind.world_size > 1)
         self.size = size = kind.data_ranks if has_ranks and self._loop.engine.computes_alone else 0
         self.sharded.begin_loop(has_ranks=has_ranks)
+        if self.sharded.size:
+            self._loop.gradients.is_determinism_checked = False
         self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
@@ -506,7 +510,7 @@ class Ranks:
         """Invite the main worker's successor to join, if this worker leads and one is awaited; then poll briefly."""
         loop = self._loop
         if main_tasks.awaits_successor(loop) and loop.is_main:
-            leader.invite(loop)
+            leader.invite(loop.member)
         poll_peers(loop.member)
 
     def _wait_one_round(self, obstacle: str, *, is_in_collective: bool) -> None:

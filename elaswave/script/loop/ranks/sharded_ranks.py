@@ -22,16 +22,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import worker_log
+from elaswave.core.member import Member
 from elaswave.launch.worker.arrival import launched_workers
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.ranks.neighbour_notes import Row
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import Capture, as_bytes, values_of
+from elaswave.script.variables.script import Script
 from elaswave.state import states
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.engine import LoopEngine
+    from elaswave.script.loop.ranks.ranks import Ranks
     from elaswave.script.loop.steps.step import Step
 
 LACKS = "the new rank {ranks} goes on without the failed worker's own {paths}; see docs/replacements.md"
@@ -72,8 +78,23 @@ class ShardedRanks:
         is_script_ahead: the script is beyond the safe point from which the job's last checkpoint is to go on.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(
+        self,
+        member: Member,
+        engine: "LoopEngine",
+        script: Script,
+        replay: Replay,
+        workers: ActiveWorkers,
+        status: LoopStatus,
+        ranks: "Ranks",
+    ) -> None:
+        self._member = member
+        self._engine = engine
+        self._script = script
+        self._replay = replay
+        self._workers = workers
+        self._status = status
+        self._ranks = ranks
         self.had_all = False
         self.feeding_ids: Collection[int] = ()
         self.interruption: Interruption | None = None
@@ -87,50 +108,46 @@ class ShardedRanks:
 
     def begin_loop(self, *, has_ranks: bool) -> None:
         self._has_ranks = has_ranks
-        if self.size:
-            self._loop.gradients.is_determinism_checked = False
 
     @property
     def are_awaited(self) -> bool:
         """Whether ranks are missing, and the job has not yet trained a step without them."""
-        return self._awaited_after == self._loop.member.step
+        return self._awaited_after == self._member.step
 
     @property
     def size(self) -> int:
         """The script's world size, until its next loop; 0 for any other kind of loop."""
-        loop = self._loop
-        size = loop.status.kind.world_size if self._has_ranks else 0
-        return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
+        size = self._status.kind.world_size if self._has_ranks else 0
+        return size if not self._engine.computes_alone and size > 1 and self._replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:
         """Whether this is a sharded loop with exactly one worker for each rank."""
-        return 0 < self.size == len(self._loop.workers.ids)
+        return 0 < self.size == len(self._workers.ids)
 
     @property
     def _here(self) -> StepBoundary:
-        loop = self._loop
-        return StepBoundary(loop.status.index, loop.member.step, loop.workers.ids)
+        return StepBoundary(self._status.index, self._member.step, self._workers.ids)
 
     @property
     def _has_point_of_last_step(self) -> bool:
         """Whether the ranks' variables that this worker holds were left after the last step, and no earlier one."""
-        return self._boundary is not None and self._boundary._replace(worker_ids=self._loop.workers.ids) == self._here
+        return self._boundary is not None and self._boundary._replace(worker_ids=self._workers.ids) == self._here
 
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
     def capture_behind(self, step: "Step") -> None:
         """Capture the variables after a step's code, if the job has all ranks and the script is still in its loop."""
-        status = self._loop.status
+        status = self._status
         # A recomputed step leaves the variables of its first run, which are the safe point already.
         is_safe_point = self.are_complete and not (status.is_behind_loop or status.is_recomputing)
-        self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
+        self._behind_step = (step, self._ranks.snapshots.capture()) if is_safe_point else None
 
     @property
     def _capture(self) -> Capture | None:
         """The variables that `capture_behind` has captured, if they belong to the present step; otherwise None."""
         step, capture = self._behind_step or (None, None)
-        return capture if step is self._loop.status.present_step else None
+        return capture if step is self._status.present_step else None
 
     def pending_reads(self) -> list[PendingRead]:
         return [] if self._capture is None else [*self._capture.pending_reads()]
@@ -142,7 +159,7 @@ class ShardedRanks:
         """
         capture = self._capture
         self._behind_step = None
-        return None if capture is None else self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
+        return None if capture is None else self._ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
 
     def receive(self, rows: Sequence[Any]) -> None:
         """Receive the neighbours' variables of a step, if every rank has offered a row. Collective; raises PeerLost.
@@ -150,7 +167,7 @@ class ShardedRanks:
         They aren't committed yet, as a step counts only when all have come to a later collective.
         """
         if None not in rows:
-            self._loop.ranks.snapshots.receive(rows)
+            self._ranks.snapshots.receive(rows)
             self._arriving = self._here
 
     def _commit_or_drop_received(self) -> None:
@@ -160,15 +177,15 @@ class ShardedRanks:
         """
         arriving = self._arriving
         self._arriving = None
-        if arriving is not None and arriving.step == self._loop.member.step:
-            self._loop.ranks.snapshots.commit()
+        if arriving is not None and arriving.step == self._member.step:
+            self._ranks.snapshots.commit()
             self._note_point(arriving)
 
     def _note_point(self, boundary: StepBoundary) -> None:
         """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
-        point = self._loop.ranks.snapshots.point
+        point = self._ranks.snapshots.point
         assert point is not None
-        self._point = Point(point.serial, boundary.step, boundary.worker_ids.index(self._loop.workers.own_id))
+        self._point = Point(point.serial, boundary.step, boundary.worker_ids.index(self._workers.own_id))
         self._boundary = boundary
 
     # -- between two steps -------------------------------------------------------------------------------------
@@ -182,8 +199,8 @@ class ShardedRanks:
             return None
         self._commit_or_drop_received()
         is_due = self.are_complete and self._boundary != self._here
-        row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
-        return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
+        row = self._ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
+        return [row, self._point and [*self._point], self._member.has_committed_step, self.are_awaited]
 
     def review(self, reports: Sequence[Any]) -> None:
         """Decide between two steps whether ranks are awaited, and once all are there, give each its variables.
@@ -193,7 +210,6 @@ class ShardedRanks:
         self._awaited_after = -1
         if not self.size:
             return
-        loop = self._loop
         rows, reported_points, trained, awaited = zip(*reports, strict=True)
         points = [point and Point(*point) for point in reported_points]
         newest = max(filter(None, points), default=None)
@@ -201,11 +217,11 @@ class ShardedRanks:
             if len(reports) < self.size and newest is not None:
                 self._awaited_after = newest.step
             elif len(reports) < self.size <= launched_workers() and not any(trained):
-                self._awaited_after = loop.member.step
+                self._awaited_after = self._member.step
             return
         if rows.count(None) == len(rows):
             return
-        snapshots = loop.ranks.snapshots
+        snapshots = self._ranks.snapshots
         changed_ranks = [rank for rank, point in enumerate(points) if point is None or point.rank != rank]
         has_awaited_start = newest is None and any(awaited)
         if has_awaited_start:
@@ -213,7 +229,7 @@ class ShardedRanks:
         elif newest is not None and changed_ranks:
             self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
         if None in rows or has_awaited_start or (newest is not None and changed_ranks):
-            rows = loop.workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
+            rows = self._workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
         snapshots.commit_meeting(rows)
         self._note_point(self._here)
 
@@ -223,21 +239,20 @@ class ShardedRanks:
         What the survivors have changed since is left out, as the failed rank would have changed it, too. `is_witness`:
         this worker has the newest safe point.
         """
-        loop = self._loop
-        snapshots = loop.ranks.snapshots
+        snapshots = self._ranks.snapshots
         own_row = None
         if is_witness and self._point is not None:
             known = snapshots.known_values(self._point.rank, ranks)
             own_row = [known, sorted(snapshots.changed_paths()), sorted(snapshots.differing)]
-        rows = [*filter(None, states.all_gather(loop.workers.group, own_row))]
+        rows = [*filter(None, states.all_gather(self._workers.group, own_row))]
         stored = {rank: values for known, _, _ in rows for rank, values in known.items()}
         outdated = {path for _, changed, _ in rows for path in changed}
         snapshots.differing.update(path for _, _, differing in rows for path in differing)
-        if loop.ranks.own in stored:
-            values = values_of(as_bytes(stored[loop.ranks.own]))
+        if self._ranks.own in stored:
+            values = values_of(as_bytes(stored[self._ranks.own]))
             snapshots.restore(values, {*values.paths} - outdated)
         lacking = snapshots.differing & outdated if len(stored) == len(ranks) else snapshots.differing
-        if lacking and loop.workers.is_first:
+        if lacking and self._workers.is_first:
             worker_log.warning(LACKS.format(ranks=", ".join(map(str, ranks)), paths=format_paths(sorted(lacking))))
 
     # -- checkpoints -------------------------------------------------------------------------------------------
@@ -248,7 +263,7 @@ class ShardedRanks:
             return
         self._commit_or_drop_received()
         if self.are_complete:
-            self._loop.ranks.snapshots.collect()
+            self._ranks.snapshots.collect()
         else:
             self._collect_safe_point()
 
@@ -260,14 +275,14 @@ class ShardedRanks:
         if self.size:
             self._commit_or_drop_received()
             self._collect_safe_point()
-            self.is_script_ahead = bool(self._loop.ranks.snapshots.for_checkpoint)
+            self.is_script_ahead = bool(self._ranks.snapshots.for_checkpoint)
 
     def _collect_safe_point(self) -> None:
         """Gather the ranks' variables as they were left after the last step, for the next checkpoint. Collective."""
-        snapshots = self._loop.ranks.snapshots
+        snapshots = self._ranks.snapshots
         point = self._point if self._has_point_of_last_step else None
         known = {} if point is None else snapshots.known_values(point.rank, range(self.size))
-        rows = states.all_gather(self._loop.workers.group, known)
+        rows = states.all_gather(self._workers.group, known)
         snapshots.for_checkpoint = {rank: values for row in rows for rank, values in row.items()}
 
     # -- the script can't go on where it is --------------------------------------------------------------------
@@ -277,14 +292,13 @@ class ShardedRanks:
 
         If it can't, the reason is recorded in `interruption`.
         """
-        loop = self._loop
         if not self.size or self._boundary != self._here._replace(step=step.number - 1):
             return True
-        undo = loop.script.undo_of_step
+        undo = self._script.undo_of_step
         moved = undo.moved_iterators() if undo else {}
         paths = sorted(path for number, path in moved.items() if number not in self.feeding_ids)
         why = ""
-        if loop.ranks.why_unshrinkable is not None:
+        if self._ranks.why_unshrinkable is not None:
             why = "its loop is no plain `for` over the loader"
         elif was_left:
             why = "it has left its loop"
@@ -298,10 +312,9 @@ class ShardedRanks:
 
         Collective, when the survivors have their last snapshot. `reports` has the `interruption` of each.
         """
-        loop = self._loop
         for step, why_unrepeatable in filter(None, reports):
-            if step > loop.member.step:
-                loop.script.return_to_step()
+            if step > self._member.step:
+                self._script.return_to_step()
                 why = UNREPEATABLE.format(step=step, why=why_unrepeatable)
                 self._remedy_without_wait(why, can_restart=True, can_shrink=False)
 
@@ -310,13 +323,12 @@ class ShardedRanks:
 
         No other worker can run what the failed one had to do behind its loop. Raises PeerLost.
         """
-        loop = self._loop
-        if not self.size or loop.status.is_in_step:
+        if not self.size or self._status.is_in_step:
             return
         self._commit_or_drop_received()
-        if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:
+        if self._boundary is not None and self._boundary.worker_ids == self._workers.ids:
             return
-        can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
+        can_restart = any(self._workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
         self._remedy_without_wait(IS_NEEDED, can_restart=can_restart, can_shrink=True)
 
     def begin_step(self) -> None:
@@ -325,17 +337,16 @@ class ShardedRanks:
         Saves and raises LaunchError if the wait for ranks was in vain, and the script can't go on without them.
         """
         self.had_all = self.are_complete
-        if self.are_awaited and (why := self._loop.ranks.why_unshrinkable) is not None:
-            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
+        if self.are_awaited and (why := self._ranks.why_unshrinkable) is not None:
+            self._engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
 
     def _remedy_without_wait(self, why: str, *, can_restart: bool, can_shrink: bool) -> None:
         """Restart all workers, or end the job, at a place to which no replacement can come; return if it shrinks.
 
         Collective. `why` tells the user what needs the missing rank; see `choose_remedy` for the other arguments.
         """
-        loop = self._loop
-        member = loop.member
-        num_coming = member.restart.agree_on_coming(loop.workers.group)
+        member = self._member
+        num_coming = member.restart.agree_on_coming(self._workers.group)
         remedy = choose_remedy(
             is_coming=len(member.entered_view.members) + num_coming >= self.size,
             can_wait=False,
@@ -343,7 +354,7 @@ class ShardedRanks:
             can_shrink=can_shrink,
         )
         if remedy is Remedy.RESTART:
-            needs_all = not can_shrink or loop.ranks.why_unshrinkable is not None
-            loop.engine.save_and_restart(why, num_coming, needs_all=needs_all)
+            needs_all = not can_shrink or self._ranks.why_unshrinkable is not None
+            self._engine.save_and_restart(why, num_coming, needs_all=needs_all)
         if remedy is Remedy.END:
-            loop.engine.save_and_end(f"{why}; and no replacement is coming")
+            self._engine.save_and_end(f"{why}; and no replacement is coming")

@@ -26,9 +26,12 @@ import torch
 
 from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.log import worker_log
+from elaswave.core.member import Member
+from elaswave.script.kept import Kept
+from elaswave.script.replay.replay import Replay
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.ranks.ranks import Ranks
 
 SMALL_BYTES = 16 << 20
 HOST_BYTES_MAX = 2 << 30
@@ -66,8 +69,11 @@ class StepCopies:
         are_wanted: copies are to be made also if they are large.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, member: Member, kept: Kept, replay: Replay, ranks: "Ranks") -> None:
+        self._member = member
+        self._kept = kept
+        self._replay = replay
+        self._ranks = ranks
         self.are_wanted = False
         self._use = Use.NONE
         self._copies = Copies()
@@ -78,7 +84,7 @@ class StepCopies:
         """Allow large copies if any rank has asked for them in its report of a step."""
         self.are_wanted = any(are_wanted)
         if self.are_wanted and self._granted_bytes is None:
-            device = self._loop.member.device
+            device = self._member.device
             self._granted_bytes = HOST_BYTES_MAX if device == CPU else int(DEVICE_SHARE * never_used_memory(device))
 
     def after_backward(self) -> None:
@@ -86,11 +92,10 @@ class StepCopies:
 
         This is called when the script gets the gradients of all ranks.
         """
-        loop = self._loop
         if self._use is Use.TAKEN:
             self._use = Use.IN_PLACE
             self._put_in_place()
-        elif loop.ranks.are_several and not loop.replay.is_on and (point := loop.ranks.snapshots.point) is not None:
+        elif self._ranks.are_several and not self._replay.is_on and (point := self._ranks.snapshots.point) is not None:
             self._copy(point.serial)
 
     @torch.no_grad()
@@ -100,7 +105,7 @@ class StepCopies:
         weights = list[torch.Tensor]()
         gradients = list[torch.Tensor]()
         bytes_left = max(SMALL_BYTES, self._granted_bytes or 0)
-        for index, parameter in enumerate(self._loop.kept.parameters()):
+        for index, parameter in enumerate(self._kept.parameters()):
             if (gradient := parameter.grad) is None:
                 continue
             bytes_left -= 2 * parameter.nbytes  # the weight and its gradient
@@ -119,7 +124,7 @@ class StepCopies:
 
     def of_safe_point(self) -> list[Any] | None:
         """Return the copies if they belong to the present safe point; otherwise None."""
-        point = self._loop.ranks.snapshots.point
+        point = self._ranks.snapshots.point
         return [*self._copies] if point is not None and [*point.serial] == self._copies.serial else None
 
     # -- in a replacement --------------------------------------------------------------------------------------
@@ -137,13 +142,13 @@ class StepCopies:
         self._use = Use.NONE if copies is None else Use.TAKEN
         self._copies = Copies(*copies or ())
         if copies is None:
-            worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
+            worker_log.warning(NEWER_STATE.format(rank=self._ranks.own, step=step))
 
     def _put_in_place(self) -> None:
         """Give the parameters the copied gradients and weights, and keep the survivors' weights for `update`."""
         _, indices, tensors = self._copies
         gradients = dict(zip(indices, tensors[len(indices) :], strict=True))
-        for index, parameter in enumerate(self._loop.kept.parameters()):
+        for index, parameter in enumerate(self._kept.parameters()):
             parameter.grad = gradients[index].to(parameter.device, copy=True) if index in gradients else None
             if index in gradients:
                 self._updated[parameter] = parameter.detach().clone()
@@ -152,7 +157,7 @@ class StepCopies:
     @torch.no_grad()
     def set_weights_back(self) -> None:
         """Restore the copied weights of the parameters that the script has still to update."""
-        parameters = self._loop.kept.parameters()
+        parameters = self._kept.parameters()
         for index, weight in zip(self._copies.indices, self._copies.tensors, strict=False):
             if parameters[index] in self._updated:
                 parameters[index].copy_(weight)

@@ -41,7 +41,8 @@ class Evaluation(SharedBatches):
             first_batch: loads the one batch that a replay computes.
             on_end: called when this worker's loop over its share ends, to close the loader.
         """
-        super().__init__(loop)
+        super().__init__(loop.assignment, loop.replay, loop.status)
+        self._loop = loop
         self._size = size
         self._get_batch = get_batch
         self._first_batch = first_batch
@@ -102,9 +103,13 @@ class Evaluation(SharedBatches):
                     finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
                     loop.engine.confirm_results()
                     collects, summaries = workers.exchange(
-                        activity, bool(self._own_collected), batches=batch_totals(loop, self._size)
+                        activity, bool(self._own_collected), batches=batch_totals(loop.assignment, self._size)
                     )
-                    collected = exchange_collected(loop, self._own_collected) if any(collects) else []
+                    collected = (
+                        exchange_collected(workers.group, loop.assignment, self._own_collected, loop.member.device)
+                        if any(collects)
+                        else []
+                    )
                     if workers.agree():
                         break
                 except PeerLost:

@@ -97,7 +97,7 @@ class OptimizerHooks:
         loop.replayed.show_gradients()
         if self._is_kept(optimizer):
             self.last_stepped = loop.member.step + 1
-            as_successor.wait_for_state(loop)
+            as_successor.wait_for_state(loop.replay)
             main_tasks.pass_point("optimizer.step")
 
     def _is_kept(self, optimizer: torch.optim.Optimizer) -> bool:

@@ -1,20 +1,19 @@
 """What a worker holds during a pass over a step's batches, besides the gradient sums."""
 
 import math
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from elaswave.script.loop.collectives.batch_collectives import RoundPosition
-from elaswave.script.loop.collectives.passes import Knowledge
+from elaswave.core.member import Member
 from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX, RankGradients
 from elaswave.script.loop.gradients.sparse import SparseGradients
+from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.ranks.ranks import Ranks
 
 
 class PassState:
@@ -30,8 +29,12 @@ class PassState:
 
     sparse: SparseGradients
 
-    def __init__(self, loop: "Loop", step_number: int, num_batches: int) -> None:
-        self._loop = loop
+    def __init__(
+        self, member: Member, workers: ActiveWorkers, ranks: "Ranks", step_number: int, num_batches: int
+    ) -> None:
+        self._member = member
+        self._workers = workers
+        self._ranks = ranks
         self.step_number = step_number
         self._num_batches = num_batches
         self.summed_rounds = 1
@@ -53,30 +56,11 @@ class PassState:
 
         A whole rank has one set of them, but a rank of the Trainer or Lightning one for each of its batches.
         """
-        ranks = self._loop.ranks
+        ranks = self._ranks
         if not ranks.are_real or ranks.whole:
             return ranks.are_real
         num_elements = math.ceil(self._num_batches / ranks.size) * sum(weight.numel() for weight in sums.parameters)
-        return self._loop.member.is_exact and num_elements <= RETAINED_MAX
-
-    def begin_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
-        """Forget all batches that were computed in this pass, so that they are computed again.
-
-        `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.
-        """
-        loop = self._loop
-        sums.begin(self._num_batches)
-        loop.buffers.discard_batches()
-        loop.assignment.begin_anew()
-        if loop.ranks.is_pass_void:
-            loop.assignment.redistribute({})
-        loop.ranks.is_pass_void = False
-        self.release_gradients(sums)
-        if loop.collectives.has_guessed:
-            loop.script.undo_pass(loop.row_size)
-        loop.script.repeat_pass()
-        loop.collectives.begin_anew(knowledge)
-        loop.checks.rechecks.begin_anew(self.step_number, self._num_batches)
+        return self._member.is_exact and num_elements <= RETAINED_MAX
 
     def add_to_sums(self, sums: Sums, weight: float, *, is_last: bool) -> None:
         """Add the gradients in `.grad` to the sums, and retain them if other scales shall need no computation."""
@@ -105,5 +89,5 @@ class PassState:
 
         Returns None if there is only one worker.
         """
-        workers = self._loop.workers
+        workers = self._workers
         return workers.collective_backend.present(workers.group, sums.device) if len(workers.ids) > 1 else None

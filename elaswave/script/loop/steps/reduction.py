@@ -72,7 +72,11 @@ class Reduction:
         used_rows = self._pass.sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
         statistics, of_first_batch = self._reduce_buffers(reports)
         has_collected = any(report["collects"] for report in reports)
-        collected = exchange_collected(loop, self._own_collected) if has_collected else []
+        collected = (
+            exchange_collected(loop.workers.group, loop.assignment, self._own_collected, loop.member.device)
+            if has_collected
+            else []
+        )
         self._pass.once_samples = loop.once.exchange([report["once"] for report in reports])
         loop.reports.record_ballot(self._step, [] if loop.assignment.piece else sorted(loop.assignment.done))
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
@@ -129,7 +133,7 @@ class Reduction:
         reports, summaries = loop.workers.exchange(
             activity,
             own_report,
-            batches=batch_totals(loop, len(self._step.batches)),
+            batches=batch_totals(loop.assignment, len(self._step.batches)),
             largest=maxima(sums.largest),
             touched=maxima(sums.touched, bool),
             rechecks=sparse_rows(loop.workers.group, loop.checks.rechecks.report()),
@@ -178,7 +182,7 @@ class Reduction:
         if not loop.checks.comparison.check(states_of_workers):
             loop.checks.comparison.equalize_buffers()
             if not (loop.ranks.are_own and loop.ranks.why_unshrinkable):  # such a loop can't repeat its batches
-                self._pass.begin_anew(sums)
+                self._step._begin_pass_anew(sums)
             return True
         if self._is_overruled(
             sums, loop.checks.rechecks.review_determinism([report["failed_check"] for report in reports])
@@ -187,7 +191,7 @@ class Reduction:
         of_collectives = [report["collectives"] for report in reports]
         if (knowledge := loop.collectives.review(of_collectives)) is not None:
             if loop.workers.agree():
-                self._pass.begin_anew(sums, knowledge)
+                self._step._begin_pass_anew(sums, knowledge)
             return True
         ruling = loop.checks.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
         if self._is_overruled(sums, ruling):
@@ -203,7 +207,7 @@ class Reduction:
             elif not loop.gradients.sum_again():
                 if loop.ranks.sharded.are_complete or (loop.ranks.are_real and not is_stale):
                     loop.checks.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
-                self._pass.begin_anew(sums)
+                self._step._begin_pass_anew(sums)
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
@@ -217,7 +221,7 @@ class Reduction:
         if loop.workers.agree():
             loop.checks.rechecks.referee.enforce(loop.workers, ruling)
             loop.gradients.forget_determinism_check()
-            self._pass.begin_anew(sums)
+            self._step._begin_pass_anew(sums)
         return True
 
     def _reduce_gradients(

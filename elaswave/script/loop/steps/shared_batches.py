@@ -2,18 +2,19 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.device_copies import PendingRead
+from elaswave.communicator.group import Group
 from elaswave.communicator.reports import Summary, concatenation
 from elaswave.errors import ConfigError, CorruptState, NotElastic
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.steps.assignment import BatchAssignment
+from elaswave.script.replay.replay import Replay
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 
 class BatchTotals(NamedTuple):
@@ -50,8 +51,10 @@ class SharedBatches:
     RESULTS = ("means", "totals", "collected", "number", "epoch", "ends_epoch", "batches")
     """Attributes that count as values of the script: it may hold a step or an evaluation, and read them later."""
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, assignment: BatchAssignment, replay: Replay, status: LoopStatus) -> None:
+        self._assignment = assignment
+        self._replay = replay
+        self._status = status
         self._weight = 1.0
         self._logged = dict[str, float | torch.Tensor]()
         self.means: dict[str, float] = {}
@@ -112,7 +115,7 @@ class SharedBatches:
                 optimizer.step()
                 predictions = torch.cat(step.collected)
         """
-        self._own_collected[self._loop.assignment.current] = value
+        self._own_collected[self._assignment.current] = value
 
     def __getitem__(self, name: str) -> float:
         """Return the mean of a logged number over all batches, weighted by `weigh`; the same on every worker."""
@@ -125,7 +128,7 @@ class SharedBatches:
     def _value_of(self, values: Mapping[str, float], name: str) -> float:
         if name in values:
             return values[name]
-        if self._loop.is_catching_up:
+        if self._status.is_catching_up:
             return math.nan
         logged_names = ", ".join(values) or "nothing"
         raise KeyError(
@@ -134,41 +137,41 @@ class SharedBatches:
 
     def _journal_results(self) -> list[Any]:
         """Return the means, totals and collected values for the journal; see `_take_journal_results`."""
-        return [dict(self.means), dict(self.totals), self._loop.replay.encode(self.collected)]
+        return [dict(self.means), dict(self.totals), self._replay.encode(self.collected)]
 
     def _take_journal_results(self, results: Sequence[Any] | None) -> None:
         """Take the means, totals and collected values from the journal, in a replay."""
         if results is not None:
             self.means, self.totals, collected = results[:3]
-            self.collected = self._loop.replay.decode(collected) or []
+            self.collected = self._replay.decode(collected) or []
 
     def _begin_batch(self) -> None:
         self._weight = 1.0
         self._logged = {}
-        self._own_collected.pop(self._loop.assignment.current, None)  # of an earlier pass
+        self._own_collected.pop(self._assignment.current, None)  # of an earlier pass
 
     def _end_batch(self) -> dict[str, Any]:
         return {"weight": self._weight, "logged": self._logged}
 
 
-def exchange_collected(loop: "Loop", own_collected: Mapping[int, Any]) -> list[Any]:
+def exchange_collected(
+    group: Group, assignment: BatchAssignment, own_collected: Mapping[int, Any], device: torch.device
+) -> list[Any]:
     """Gather the collected values of all workers, and return them in order of batch. Collective."""
     values = dict[int, Any]()
-    group = loop.workers.group
-    numbers = filter(own_collected.__contains__, loop.assignment.done)
-    own_values = {loop.assignment.place_of(number): own_collected[number] for number in numbers}
-    for of_worker in states.all_gather(group, own_values, loop.member.device):
+    numbers = filter(own_collected.__contains__, assignment.done)
+    own_values = {assignment.place_of(number): own_collected[number] for number in numbers}
+    for of_worker in states.all_gather(group, own_values, device):
         values |= of_worker
     values |= own_values
     return [values[number] for number in sorted(values)]
 
 
-def batch_totals(loop: "Loop", num_batches: int) -> Summary:
+def batch_totals(assignment: BatchAssignment, num_batches: int) -> Summary:
     """Return this worker's batch results as a summary for an exchange.
 
     One worker gets the results of all batches, and the others only their `BatchTotals`.
     """
-    assignment = loop.assignment
     own_results = [
         [assignment.place_of(number), result["weight"], result["logged"]] for number, result in assignment.done.items()
     ]

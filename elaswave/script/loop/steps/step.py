@@ -15,6 +15,8 @@ from elaswave.run.events import StepPart
 from elaswave.script.assigned import assigned
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.script.loop.collectives.batch_collectives import RoundPosition
+from elaswave.script.loop.collectives.passes import Knowledge
 from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.script.loop.steps.reduction import Reduction
 from elaswave.script.loop.steps.round_hooks import RoundHooks
@@ -50,7 +52,8 @@ class Step(SharedBatches):
     """
 
     def __init__(self, loop: "Loop", number: int, epoch: int, batches: range, *, ends_epoch: bool) -> None:
-        super().__init__(loop)
+        super().__init__(loop.assignment, loop.replay, loop.status)
+        self._loop = loop
         self.number = number
         self.epoch = epoch
         self.batches = batches
@@ -58,7 +61,7 @@ class Step(SharedBatches):
         self.passes = 0
         self.whole = False
         self.has_finite_gradients = True
-        self._pass = PassState(loop, number, len(batches))
+        self._pass = PassState(loop.member, loop.workers, loop.ranks, number, len(batches))
         self._round_hooks: RoundHooks | None = None
         self._count_of: Callable[[Any], Any] | None = None
         self._counts = dict[int, Any]()
@@ -244,6 +247,25 @@ class Step(SharedBatches):
         self._pass.begin(sums)
         return sums
 
+    def _begin_pass_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
+        """Forget all batches that were computed in this pass, so that they are computed again.
+
+        `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.
+        """
+        loop = self._loop
+        sums.begin(len(self.batches))
+        loop.buffers.discard_batches()
+        loop.assignment.begin_anew()
+        if loop.ranks.is_pass_void:
+            loop.assignment.redistribute({})
+        loop.ranks.is_pass_void = False
+        self._pass.release_gradients(sums)
+        if loop.collectives.has_guessed:
+            loop.script.undo_pass(loop.row_size)
+        loop.script.repeat_pass()
+        loop.collectives.begin_anew(knowledge)
+        loop.checks.rechecks.begin_anew(self.number, len(self.batches))
+
     def _compute_and_reduce(self, sums: Sums) -> Iterator[Any]:
         """Yield batches and reduce their results, until every batch is in the sums once or the step is abandoned."""
         while True:
@@ -260,7 +282,7 @@ class Step(SharedBatches):
                     yield from self._round_hooks.remaining()
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
-                    self._pass.begin_anew(sums)
+                    self._begin_pass_anew(sums)
                 elif Reduction(self._loop, self, self._pass, self._own_collected).run(sums):
                     return
             except PeerLost:

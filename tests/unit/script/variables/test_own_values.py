@@ -653,7 +653,7 @@ def test_ranks_that_index_their_objects_by_id_have_the_same_values():
 def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch):
     monkeypatch.setattr(rank_snapshots, "DELETED_PATHS_MAX", 5)
     own, neighbour = ranks = [Rank(losses={}, seen=None) for _ in range(2)]
-    snapshots = rank_snapshots.RankSnapshots(SimpleNamespace(script=SimpleNamespace(own_values=own.values)))
+    snapshots = rank_snapshots.RankSnapshots(None, None, SimpleNamespace(own_values=own.values), *[None] * 4)
     snapshots.schedules = SimpleNamespace(note=list)
     ring = neighbour_notes.Neighbours([1], [1])
     for step in range(40):
