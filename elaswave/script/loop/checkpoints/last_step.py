@@ -60,7 +60,7 @@ class LastStep:
             return
         group = loop.workers.group
         snapshots = loop.ranks.snapshots
-        snapshots.collect(at_safe_point=True, earlier=self._rank_variables)
+        snapshots.collect_through_group(at_safe_point=True, earlier=self._rank_variables)
         if group.rank < NUM_KEEPERS:
             snapshots.for_checkpoint = states.send_to(group, snapshots.for_checkpoint, 0, range(1, NUM_KEEPERS))
         self._digest = loop.kept.digest()

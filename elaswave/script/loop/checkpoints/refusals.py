@@ -183,7 +183,9 @@ class LateRefusal:
         ranks = self._loop.ranks
         if ranks.are_several and (point := ranks.snapshots.point) is not None:
             with omissions.tolerated(LACKS_RANKS):
-                ranks.snapshots.collect_in(folder / VARIABLES_FOLDER.format(*point.serial), VERDICT_S * is_first)
+                ranks.snapshots.collect_through_files(
+                    folder / VARIABLES_FOLDER.format(*point.serial), VERDICT_S * is_first
+                )
                 ranks.is_waiting = bool(ranks.snapshots.for_checkpoint)  # so these are saved, not the present ones
 
     def close_open_step(self) -> str:

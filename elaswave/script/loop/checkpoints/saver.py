@@ -121,7 +121,7 @@ class Checkpointing:
         """
         loop = self._loop
         if loop.ranks.are_several and not loop.ranks.is_waiting:
-            loop.ranks.snapshots.collect()
+            loop.ranks.snapshots.collect_through_group()
         loop.ranks.sharded.collect()
         with loop.engine.whole_state():
             if loop.engine.writes_checkpoints:

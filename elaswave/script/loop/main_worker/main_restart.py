@@ -101,7 +101,7 @@ class MainRestart:
         if not any(gather_json(loop.workers.group, loop.is_main and self.is_due(loop))):
             return
         if loop.ranks.are_several:
-            loop.ranks.snapshots.collect()
+            loop.ranks.snapshots.collect_through_group()
         elif loop.engine.computes_alone:
             loop.ranks.snapshots.for_checkpoint = {}  # of a safe point that may lie in the last epoch
         self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
@@ -133,7 +133,7 @@ class MainRestart:
         needs_all = ranks.why_unshrinkable or ranks.steering.why_unshrinkable
         is_due = is_due and not (needs_all and review.why_over)
         if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
-            ranks.snapshots.collect(at_safe_point=True)
+            ranks.snapshots.collect_through_group(at_safe_point=True)
             caveat = loop.checkpointing.late_refusal.close_open_step()
             with suppress(PeerLost):
                 self._restart(loop, caveat)

@@ -376,7 +376,7 @@ class Boundaries:
             if remedy is Remedy.END:
                 loop.workers.waiting.end()
                 if loop.ranks.size:
-                    loop.ranks.snapshots.collect()
+                    loop.ranks.snapshots.collect_through_group()
                 loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
             if goes_on and self._workers.is_first:

@@ -452,7 +452,7 @@ class RankSnapshots:
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
-    def collect(self, *, at_safe_point: bool = False, earlier: Mapping[int, bytes] = {}) -> None:
+    def collect_through_group(self, *, at_safe_point: bool = False, earlier: Mapping[int, bytes] = {}) -> None:
         """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective.
 
         `earlier` has those of `encoded_after_step`, if this worker has taken them before.
@@ -473,7 +473,7 @@ class RankSnapshots:
                 part = own_part if peer == 0 else states.send_to(workers.group, own_part, peer, [0])
                 self.for_checkpoint |= part if workers.is_first else {}
 
-    def collect_in(self, folder: Path, patience_s: float) -> None:
+    def collect_through_files(self, folder: Path, patience_s: float) -> None:
         """Gather the variables of all ranks at the safe point through a folder, as an error ends the job.
 
         Each worker calls this at its own time, and the one that saves waits for up to `patience_s`. If it lacks a rank

@@ -567,7 +567,7 @@ class Ranks:
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
         is_own_loop = not loop.status.kind.is_of_framework
-        self.snapshots.collect(at_safe_point=True)
+        self.snapshots.collect_through_group(at_safe_point=True)
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.status.is_in_step))

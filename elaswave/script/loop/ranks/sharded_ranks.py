@@ -263,7 +263,7 @@ class ShardedRanks:
             return
         self._commit_or_drop_received()
         if self.are_complete:
-            self._ranks.snapshots.collect()
+            self._ranks.snapshots.collect_through_group()
         else:
             self._collect_safe_point()
 
