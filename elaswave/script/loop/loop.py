@@ -284,9 +284,8 @@ class Loop:
         epoch, numbers = self.data.epochs.batches_of(self.member.step + 1)
         if not self.data.epochs.ends_with_data:
             return epoch, numbers
-        num_left = self.data.batches.num_left(
-            (epoch, numbers[0]), len(numbers) + 1
-        )  # one more, to see if the data ends
+        # One more batch is counted, to see if the data ends.
+        num_left = self.data.batches.num_left((epoch, numbers[0]), len(numbers) + 1)
         if num_left <= self.data.epochs.batches_per_step:
             self.data.epochs = replace(self.data.epochs, final_step=self.member.step + (num_left > 0))
             self.reports.update_config()
