@@ -76,9 +76,8 @@ def _begin_parts(world: World, name: str) -> None:
     """Record that each rank begins its part of the call `name`, so that the user is warned if a rank then fails."""
     world.note_divided_work()
     loop = world.loop
-    if (
-        loop is None or loop.engine.computes_alone or not loop.status.is_in_step
-    ):  # a sharded step is repeated with its parts
+    # A sharded step is repeated with its parts.
+    if loop is None or loop.engine.computes_alone or not loop.status.is_in_step:
         caller = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) == "contextlib")
         world.tasks.note_all(loop, world.interim_membership, MAY_LACK_PART.format(call=describe_call(name, caller)))
 

@@ -291,9 +291,8 @@ class RankCatchUp:
         self._package = package
         self._results = deque(package["results"])
         self._norms = [*package["norms"]]
-        self._has_passed_update = (
-            loop.status.kind.is_of_framework
-        )  # its survivors keep no values from before the update
+        # A framework's survivors keep no values from before the update.
+        self._has_passed_update = loop.status.kind.is_of_framework
         self._has_evaluated = False
         loop.gradients.resume(place["exponents"])  # the script may write a checkpoint before it joins
         self._take_gradients(place)

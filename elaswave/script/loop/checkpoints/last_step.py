@@ -54,9 +54,8 @@ class LastStep:
         loop = self._loop
         if not (this_worker.is_unedited and loop.ranks.are_several and loop.engine.has_whole_state):
             return
-        if (
-            loop.member.step < loop.data.epochs.last_step
-        ):  # the script has stopped early, and a resumed run would train on
+        # The script has stopped early, and a resumed run would train on.
+        if loop.member.step < loop.data.epochs.last_step:
             return
         group = loop.workers.group
         snapshots = loop.ranks.snapshots

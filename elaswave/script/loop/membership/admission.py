@@ -488,9 +488,8 @@ class Admission:
         referee = loop.checks.rechecks.referee
         world = self._member.world()
         if is_late and self._workers.has_state:
-            has_begun = (
-                loop.status.kind.is_of_framework and loop.ranks.is_waiting and loop.status.is_in_step
-            )  # without such a check
+            # Such a step has begun without a check of the new workers.
+            has_begun = loop.status.kind.is_of_framework and loop.ranks.is_waiting and loop.status.is_in_step
             referee.note_newcomers([world.members[peer] for peer in joining], self._member.step + 1 + has_begun)
         own_state = [referee.state(), loop.replayed.verification.reference, loop.replayed.inspector.causes]
         sent = own_state if self._workers.is_first else None

@@ -163,9 +163,8 @@ class LoopEntry:
         if this_worker.knows_rank and member.view is None:
             start_seed.follow(saver.marks_to_resume(loop))
             start_seed.compare_data(loop.data.digest)
-        num_steps = (
-            loop.data.epochs.last_step - loop.data.epochs.steps_before
-        )  # differs if workers have loaded different states
+        # This number differs if workers have loaded different states.
+        num_steps = loop.data.epochs.last_step - loop.data.epochs.steps_before
         loop.reports.update_config(num_steps)
         member.prepare_offer()
         loop.replayed.fallback.watch()
