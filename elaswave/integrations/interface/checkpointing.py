@@ -29,7 +29,7 @@ def state(job: Job) -> dict[str, Any]:
     return {
         "exponents": loop.gradients.exponents,
         "position": position_for_framework(loop),
-        "trackers": loop.trackers.run_ids,
+        "trackers": loop.reports.trackers.run_ids,
     }
 
 
@@ -90,12 +90,12 @@ def own_folder(job: Job, folder: str | os.PathLike[str], file_pattern: str = "",
 
 def keep_last_state(job: Job, kept_object: Any) -> None:
     """Let later checkpoints have a kept object's present state, as what follows the last step runs again."""
-    loop_of(job).last_step.keep_object(kept_object)
+    loop_of(job).checkpointing.last_step.keep_object(kept_object)
 
 
 def keep_trained_weights(job: Job) -> None:
     """Copy the weights of a finished training before others are loaded, so that the job can still restart."""
-    loop_of(job).last_step.keep_weights()
+    loop_of(job).checkpointing.last_step.keep_weights()
 
 
 def confirm_owner(job: Job) -> None:

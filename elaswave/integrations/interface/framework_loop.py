@@ -56,12 +56,12 @@ def follow_framework(
         runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
     """
     loop = loop_of(job)
-    loop.kind = kind
-    loop.corrections = corrections
-    loop.after_handover = after_handover
-    loop.may_run_ahead &= runs_ahead
+    loop.status.kind = kind
+    loop.adapter.corrections = corrections
+    loop.adapter.after_handover = after_handover
+    loop.adapter.may_run_ahead &= runs_ahead
     loop.script.note_held([*filter(class_of_script, held)])
-    loop.inspector.framework_structure = structure
+    loop.replayed.inspector.framework_structure = structure
     loop.optimizer_hooks.steps_by_closure |= steps_by_closure
     loop.replayed.needs_batches &= replays_batches
 
@@ -90,7 +90,7 @@ def note_metric_object(job: Job, name: str) -> None:
 
 def trackers(job: Job) -> Trackers:
     """Return the runs of experiment trackers, which the next main worker continues."""
-    return loop_of(job).trackers
+    return loop_of(job).reports.trackers
 
 
 def leave_loop(job: Job) -> None:

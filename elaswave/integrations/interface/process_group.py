@@ -477,7 +477,7 @@ class RankGroup(_AnyGroup):
 def _may_have_smaller_batch(world: World) -> bool:
     """Return whether this is a batch of an epoch's last step, which the stock frameworks would have padded."""
     loop = world.loop
-    step = loop.present_step if loop is not None and loop.status.is_computing else None
+    step = loop.status.present_step if loop is not None and loop.status.is_computing else None
     return step is not None and step.ends_epoch and world.imitated is None
 
 

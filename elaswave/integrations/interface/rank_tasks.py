@@ -43,7 +43,7 @@ def claim_last_task(world: "World", role: Role) -> bool:
             return role.claim_main_task()
         world.tasks.note([last_id], warning)
         return last_id == membership.client.worker_id
-    if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
+    if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.status.is_in_step):
         world.tasks.note([last_worker(loop.workers.ids, loop.status.main_id)], warning, loop.workers.ids)
     return is_last
 

@@ -53,7 +53,7 @@ class Runtime:
     @property
     def is_before_update(self) -> bool:
         """Whether a step has begun in which the optimizer has not stepped yet."""
-        return self._loop.present_step is not None and not self._loop.has_updated_in_step
+        return self._loop.status.present_step is not None and not self._loop.has_updated_in_step
 
     @property
     def is_between_batches(self) -> bool:
@@ -167,7 +167,7 @@ class ShardedRuntime(Runtime):
         runtime = cls(join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT), **config)))
         advise(runtime.job, f"Start the job again: it resumes from {framework}'s newest checkpoint")
         runtime.job.mesh()
-        loop_of(runtime.job).may_run_ahead = True
+        loop_of(runtime.job).adapter.may_run_ahead = True
         return runtime
 
     @property
@@ -214,7 +214,7 @@ class ShardedRuntime(Runtime):
 
     def wait_for_saves(self) -> None:
         """Wait until the shards that are being saved in the background are written."""
-        self._loop.saver.wait()
+        self._loop.checkpointing.saver.wait()
 
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted a background save. A new worker doesn't replay this."""

@@ -115,7 +115,11 @@ class LossWeighting(EngineComponent):
         """Forget the batch's weights; raise ConfigError if the script has called `step.weigh` after backward."""
         weights = self._weights
         self._weights = None
-        if weights is not None and (step := self._loop.present_step) is not None and step._weight != weights.given:
+        if (
+            weights is not None
+            and (step := self._loop.status.present_step) is not None
+            and step._weight != weights.given
+        ):
             raise ConfigError("step.weigh", step._weight, WEIGHED_TOO_LATE)
 
     def _backward(
@@ -163,7 +167,7 @@ class LossWeighting(EngineComponent):
         gradient.
         """
         engine = self._engine
-        step = self._loop.present_step
+        step = self._loop.status.present_step
         if self._weights is None and step is not None:
             own_weight = None if engine.rounds.is_padding else step._weight
             engine.collectives.launch_posted()
@@ -173,7 +177,7 @@ class LossWeighting(EngineComponent):
                 mean = statistics.mean(weight for weight in group_weights if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
                 if len({*group_weights}) > 1 and not self._are_batches_reproducible:
-                    self._loop.hints.tell("injected", UNCHECKED_WEIGHTS)
+                    self._loop.checks.hints.tell("injected", UNCHECKED_WEIGHTS)
                 self._weights = BatchWeights(
                     step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0
                 )

@@ -93,7 +93,7 @@ class ReshardingMemoryCheck(EngineComponent):
         was_out_of_memory = self.fit is not Fit.STEP
         self.fit = Fit(min([fit for fit, is_measured in reports if is_measured] or [fit for fit, _ in reports]))
         if was_out_of_memory and self.fit is Fit.STEP:
-            self._loop.waiting.end()
+            self._loop.workers.waiting.end()
 
     def _own_fit(self, snapshot: Snapshot) -> Fit:
         """Estimate whether this device has room for a step, only the state, or nothing, with the current shards.
@@ -120,7 +120,7 @@ class ReshardingMemoryCheck(EngineComponent):
             return Footprint(
                 state_bytes=largest_shard(state, grid.replica_size),
                 sums_bytes=largest_shard(sums, grid.replica_size),
-                accumulates=self._loop.request.batches_per_step > grid.size // grid.mp_size * grid.batches,
+                accumulates=self._loop.data.request.batches_per_step > grid.size // grid.mp_size * grid.batches,
             )
 
         return fit_of(footprint(engine.grid), footprint(self._measured_grid or engine.script_grid), free_bytes)
@@ -133,7 +133,7 @@ class ReshardingMemoryCheck(EngineComponent):
         if self.fit is Fit.STEP:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
-        if why_over := self._loop.waiting.review_between_steps(reason).why_over:
-            self._loop.waiting.end()
+        if why_over := self._loop.workers.waiting.review_between_steps(reason).why_over:
+            self._loop.workers.waiting.end()
             self._engine.shutdown.stop_with_error(f"{reason}, and {why_over}")
         return True

@@ -54,7 +54,7 @@ class OptimizerRecheck:
         some steps only.
         """
         engine = self._engine
-        if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
+        if not engine.loop.checks.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
             return None
         if not (parameters := sampled_parameters(optimizer, engine.member.step)):
             return None

@@ -166,7 +166,7 @@ class UnshardedStep:
     def begin(self) -> None:
         """Gather the parameters that this worker steps, and put them in the optimizer in place of the sharded ones."""
         optimizer = self._optimizer
-        is_checked = self._engine.can_communicate and self._engine.loop.rechecks.checks_updates
+        is_checked = self._engine.can_communicate and self._engine.loop.checks.rechecks.checks_updates
         self._engine.collectives.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
         if is_checked and self._engine.can_communicate:
             by_stepping_rank = defaultdict[int, dict[int, nn.Parameter]](dict)

@@ -62,7 +62,10 @@ class Recovery(SnapshotComponent):
             self._handle_incomplete_groups()
             return
         is_inside_step = (
-            loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_ending or incomplete_groups.is_waiting
+            loop.status.is_in_step
+            or loop.status.step_is_abandoned
+            or loop.status.is_ending
+            or incomplete_groups.is_waiting
         )
         is_outside_steps = bool(self._shards.sharded_for) and self._shards.have_copies and not is_inside_step
         if all(gather_json(loop.workers.group, is_outside_steps and self._is_intact)):
@@ -106,7 +109,7 @@ class Recovery(SnapshotComponent):
         interruption = engine.interruption
         snapshot = self._shards.committed()
         step_fits = engine.memory_check.fit is Fit.STEP
-        has_rolled_back = loop.present_step is not None and loop.present_step.number > snapshot.step + 1
+        has_rolled_back = loop.status.present_step is not None and loop.status.present_step.number > snapshot.step + 1
         step_continues = engine.standby_swap.decide(reports) and step_fits and not has_rolled_back
         continues_in_batches = step_continues and interruption.is_within_batches
         # this worker's shards are still the right ones
@@ -182,7 +185,7 @@ class Recovery(SnapshotComponent):
         `Restorer.choose_state` and `_roll_back_to` read the reports of all workers.
         """
         engine = self._engine
-        checkpoint = self._loop.checkpoint_state
+        checkpoint = self._loop.checkpointing.loaded_state
         return {
             **self._snapshots.report(),
             **engine.snapshot_overlap.report(),
@@ -200,8 +203,8 @@ class Recovery(SnapshotComponent):
         loop = self._loop
         if (snapshot := self._snapshots.committed) is None:
             return True
-        only_joins = {*self._shards.sharded_for} < {*loop.workers.ids} and not loop.rechecks.referee.share
-        return not snapshot.lacks_copies and (loop.is_in_step or loop.status.step_is_abandoned or only_joins)
+        only_joins = {*self._shards.sharded_for} < {*loop.workers.ids} and not loop.checks.rechecks.referee.share
+        return not snapshot.lacks_copies and (loop.status.is_in_step or loop.status.step_is_abandoned or only_joins)
 
     def _roll_back_to(self, step: int, reports: Sequence[dict[str, Any]]) -> None:
         """Roll back to the restored `step`; restart the job if some worker's script can't continue from there."""
@@ -252,7 +255,7 @@ class Recovery(SnapshotComponent):
         why = f"{incomplete_groups.reason} outside of the script's steps"
         if all(report["awaits_new"] for report in reports):
             engine.shutdown.save_and_restart(why)
-        loop.waiting.end()
+        loop.workers.waiting.end()
         engine.save_and_end(f"{why}, and no replacement is coming")
 
     def _begin_with_complete_groups(self) -> NoReturn:
@@ -263,7 +266,7 @@ class Recovery(SnapshotComponent):
         engine = self._engine
         workers = self._loop.workers
         if workers.all_begin and not self._member.restart.checkpoint:
-            self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)
+            self._loop.workers.waiting.await_view(NEEDS_FIRST_SHARDS)
         if not engine.placement.able_to_compute(workers.ids):
             raise Unrecoverable(f"{engine.incomplete_groups.reason}. {self._member.checkpoints.advice()}")
         engine.incomplete_groups.leave()

@@ -58,7 +58,7 @@ class IncompleteGroups(EngineComponent):
     def end_wait(self) -> None:
         """End the wait for a replacement, if any, and note the current nodes, to tell later if one has failed."""
         if self.is_waiting:
-            self._loop.waiting.end()
+            self._loop.workers.waiting.end()
         self.plan = None
         self._node_ids = frozenset(self._engine.shards.snapshots.nodes())
 
@@ -111,7 +111,7 @@ class IncompleteGroups(EngineComponent):
         ):
             last_step = -1  # the script reaches no such place any more
         else:
-            last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
+            last_step = loop.data.epochs.last_step - 1 if loop.data.epochs.ends_with_data else sys.maxsize
         return {
             "waits_until": last_step,
             "is_ending": loop.status.is_ending,
@@ -136,13 +136,13 @@ class IncompleteGroups(EngineComponent):
         can_shrink = self.can_shrink(self.plan)
         has_lost_node = not self._node_ids <= {peer.node_id for peer in self._member.client.newest_view.members}
         is_coming = self._is_replacement_expected or (has_lost_node and not can_shrink)  # nobody announces a new node
-        if timeout_reason := self._loop.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
+        if timeout_reason := self._loop.workers.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
             self._stop_waiting(f"{self.reason}, and {timeout_reason}", can_shrink=can_shrink)
         return True
 
     def _stop_waiting(self, why: str, *, can_shrink: bool) -> NoReturn:
         """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
-        self._loop.waiting.end()
+        self._loop.workers.waiting.end()
         if not can_shrink:
             self._engine.save_and_end(why)
         if self._loop.workers.is_first:

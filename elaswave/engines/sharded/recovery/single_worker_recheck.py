@@ -34,7 +34,7 @@ class SingleWorkerRecheck(EngineComponent):
     def __init__(self, engine: "ShardedEngine") -> None:
         super().__init__(engine)
         self._is_sending_shard = False
-        engine.loop.rechecks.allows_single_checker = self._is_possible
+        engine.loop.checks.rechecks.allows_single_checker = self._is_possible
 
     def _is_possible(self) -> bool:
         """Return whether one worker can recompute a batch to verify it, while the others only send their shards.
@@ -44,9 +44,11 @@ class SingleWorkerRecheck(EngineComponent):
         """
         engine = self._engine
         loop = self._loop
-        has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
+        has_framework = (
+            loop.status.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
+        )
         # the script counts something, such as tokens, over all batches first
-        counts_before_batches = loop.present_step is not None and loop.present_step._count_of is not None
+        counts_before_batches = loop.status.present_step is not None and loop.status.present_step._count_of is not None
         has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.registered.units)
         return not (
             engine.is_on_device or has_framework or counts_before_batches or has_buckets or engine.grid.mp_size > 1
@@ -58,7 +60,7 @@ class SingleWorkerRecheck(EngineComponent):
         return (
             self._engine.rounds.is_recheck
             and self._loop.status.is_computing
-            and self._loop.rechecks.checker is not None
+            and self._loop.checks.rechecks.checker is not None
         )
 
     @property
@@ -73,7 +75,7 @@ class SingleWorkerRecheck(EngineComponent):
         checker itself this returns at once.
         """
         engine = self._engine
-        rechecks = self._loop.rechecks
+        rechecks = self._loop.checks.rechecks
         group = self._loop.workers.group
         if (checker := rechecks.checker) is None or not rechecks.pending:
             return

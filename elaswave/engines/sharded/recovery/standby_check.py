@@ -36,8 +36,8 @@ class StandbyCheck(EngineComponent):
         checksums are compared. That verifies the standby's hardware without an extra batch.
         """
         loop = self._loop
-        rechecks = loop.rechecks
-        step = loop.present_step
+        rechecks = loop.checks.rechecks
+        step = loop.status.present_step
         assert step is not None
         self._pass_key = self._expected_digest = None
         if step.number != self._step:
@@ -62,10 +62,12 @@ class StandbyCheck(EngineComponent):
         """Whether a standby could repeat this step, and the sums would have all gradients of its first batch."""
         engine = self._engine
         loop = self._loop
-        if not (engine.standby_swap.suits_job and engine.member.is_exact and loop.rechecks.referee.checks_newcomers):
+        if not (
+            engine.standby_swap.suits_job and engine.member.is_exact and loop.checks.rechecks.referee.checks_newcomers
+        ):
             return False
         all_have_batches = 1 < len(loop.workers.ids) <= len(loop.assignment.all_batches)
-        return all_have_batches and loop.rechecks.allows_single_checker() and loop.gradients.open().is_reduced
+        return all_have_batches and loop.checks.rechecks.allows_single_checker() and loop.gradients.open().is_reduced
 
     def after_batch(self) -> None:
         """After each worker's first batch, checksum the gradient sums of all shards. Raises PeerLost.
@@ -91,7 +93,7 @@ class StandbyCheck(EngineComponent):
         if self._expected_digest is None:
             self._recorded_digests[key] = digest
         elif digest == self._expected_digest:
-            self._loop.rechecks.confirm_sums()
+            self._loop.checks.rechecks.confirm_sums()
 
     def after_batches(self) -> None:
         self._pass_key = None

@@ -67,9 +67,13 @@ class StandbySwap(EngineComponent):
         self._batch_loop_call_stack = self._batch_loop_call_stack or self._script_call_stack()
         if not self.has_standby_joined:
             return
-        lacks_values_by_rank = loop.workers.gather("comes to the batches of its step", loop.admission.lacks_values)
-        loop.admission.pass_values(lacks_values_by_rank)
-        self._engine.broadcast_common_state(source=lacks_values_by_rank.index(False), loads=loop.admission.lacks_values)
+        lacks_values_by_rank = loop.workers.gather(
+            "comes to the batches of its step", loop.boundaries.admission.lacks_values
+        )
+        loop.boundaries.admission.pass_values(lacks_values_by_rank)
+        self._engine.broadcast_common_state(
+            source=lacks_values_by_rank.index(False), loads=loop.boundaries.admission.lacks_values
+        )
         loop.gradients.is_determinism_checked = True
         self.has_standby_joined = False
 
@@ -156,7 +160,7 @@ class StandbySwap(EngineComponent):
         assert step is not None
         self._last_waited_step = step.number
         loop.move_to(step.number - 1, next_batch=(step.epoch, step.batches.start))
-        self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
+        self._was_too_slow = not loop.boundaries.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
 
     def report(self) -> dict[str, bool]:
         """Return this worker's report for `decide`, which tells whether the interrupted step can continue.
@@ -165,8 +169,8 @@ class StandbySwap(EngineComponent):
         or can come there. "leads": it allows a standby to join its step.
         """
         loop = self._loop
-        is_new = loop.admission.lacks_values
-        is_before_step = is_new and not (loop.is_in_step or loop.status.step_is_abandoned)
+        is_new = loop.boundaries.admission.lacks_values
+        is_before_step = is_new and not (loop.status.is_in_step or loop.status.step_is_abandoned)
         return {
             "new": is_new,
             "within": self._engine.interruption.is_within_batches or is_before_step,

@@ -55,7 +55,7 @@ class Commit(SnapshotComponent):
         """
         loop = self._loop
         may_overlap = may_overlap and self._engine.snapshot_overlap.is_possible_after(step)
-        loop.comparison.commit()
+        loop.checks.comparison.commit()
         loop.move_to(step.number, next_batch=step._next_batch)
         loop.ranks.sharded.capture_behind(step)  # the script's variables that differ between ranks
         began_s = self._member.recorder.clock.monotonic()
@@ -157,7 +157,7 @@ class Commit(SnapshotComponent):
         changed_frozen, variables = zip(*reports, strict=True)
         rank_variables.receive(variables)
         if suspects := optimizer_recheck.faulty_workers(summaries["steps"]):
-            self._loop.rechecks.refuse_update(suspects, self._member.step)
+            self._loop.checks.rechecks.refuse_update(suspects, self._member.step)
         if frozen_indices := set[int]().union(*changed_frozen):
             raise _FrozenChanged(frozen_indices)
         (weights,) = summaries["weights"]

@@ -127,9 +127,9 @@ class SnapshotOverlap(SnapshotComponent):
         `job.on_main`. Each of these takes a vote among the workers, which `agreements` counts.
         """
         loop = self._loop
-        if self._member.device == CPU or not loop.may_run_ahead or not loop.script.can_repeat_steps():
+        if self._member.device == CPU or not loop.adapter.may_run_ahead or not loop.script.can_repeat_steps():
             return False
-        is_last = step.ends_epoch or step.number >= loop.epochs.last_step
+        is_last = step.ends_epoch or step.number >= loop.data.epochs.last_step
         is_checkpoint_due = self._member.checkpoints.is_due(step.number) or loop.files.are_due
         has_gathered_to_one_rank = bool(self._engine.unsharded_tensors.receivers)
         has_side_effects = (
@@ -138,7 +138,7 @@ class SnapshotOverlap(SnapshotComponent):
         is_recovering = self.pending is not None or self._recomputation is not None
         if is_last or is_checkpoint_due or has_side_effects or is_recovering or loop.once.is_used:
             return False
-        return not loop.inspector.has_iterators_around_steps()
+        return not loop.replayed.inspector.has_iterators_around_steps()
 
     def note_step(self, step: Step) -> None:
         """Record a finished step: it is pending while its snapshot is still being copied, and final otherwise.
@@ -209,7 +209,7 @@ class SnapshotOverlap(SnapshotComponent):
 
         The script's objects are searched for iterators here, as the device is still busy with the batches.
         """
-        if self._loop.may_run_ahead and self._member.device != CPU:
+        if self._loop.adapter.may_run_ahead and self._member.device != CPU:
             self._loop.script.find_iterators()
         async_copy = self._snapshots.async_copy
         return [] if async_copy is None else async_copy.pending_reads()
@@ -245,7 +245,7 @@ class SnapshotOverlap(SnapshotComponent):
         """
         loop = self._loop
         pending = self.pending
-        is_in_training_loop = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_between_steps
+        is_in_training_loop = loop.status.is_in_step or loop.status.step_is_abandoned or loop.status.is_between_steps
         has_left = loop.status.is_left or loop.status.is_ending or not is_in_training_loop
         recomputation = self._recomputation if pending is None else (pending.number, pending.weights_digest)
         return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}
