@@ -95,7 +95,7 @@ def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:
     return dict(zip(map(id, parameters), parameters, strict=True))
 
 
-def _loose_among(named: Mapping[str, nn.Parameter]) -> list[nn.Parameter]:
+def _optimizer_only_parameters(named: Mapping[str, nn.Parameter]) -> list[nn.Parameter]:
     """Return the loose parameters, which belong to an optimizer but to no kept model."""
     return [*compress(named.values(), map(str.startswith, named, repeat(LOOSE)))]
 
@@ -250,7 +250,7 @@ class Kept:
         parameters = of_optimizers or [parameter for module in self.modules for parameter in module.parameters()]
         return [*_by_id(parameters).values()]
 
-    def _parameters_beside_optimizers(self) -> list[nn.Parameter]:
+    def _unoptimized_parameters(self) -> list[nn.Parameter]:
         """Return the parameters of trained models that get gradients but are in no optimizer.
 
         Clipping may use their gradients.
@@ -264,7 +264,7 @@ class Kept:
 
     def summed_parameters(self) -> list[nn.Parameter]:
         """Return all parameters whose gradients are summed over the batches of a step, unless they are frozen."""
-        return [*self.parameters(), *self._parameters_beside_optimizers()]
+        return [*self.parameters(), *self._unoptimized_parameters()]
 
     def derived_parameters(self) -> list[nn.Parameter]:
         """Return the parameters of models whose values the engine computes from other parameters."""
@@ -284,9 +284,15 @@ class Kept:
         of_modules = self.module_parameters()
         ids = [*map(id, of_modules.values())]
         names = dict(zip(reversed(ids), reversed(of_modules), strict=True))  # the first, if models share one
-        named = {name: of_modules[name] for name, its_id in zip(of_modules, ids, strict=True) if names[its_id] == name}
-        loose = [parameter for its_id, parameter in _by_id(self.parameters()).items() if its_id not in names]
-        return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)}
+        named = {
+            name: of_modules[name]
+            for name, parameter_id in zip(of_modules, ids, strict=True)
+            if names[parameter_id] == name
+        }
+        optimizer_only = [
+            parameter for parameter_id, parameter in _by_id(self.parameters()).items() if parameter_id not in names
+        ]
+        return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(optimizer_only)}
 
     def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """Yield the full name, the module and the name in that module of each buffer, also of one that is None."""
@@ -385,11 +391,11 @@ class Kept:
         setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for name, parameter in named.items()}
         for number, optimizer in enumerate(self.optimizers):
             setup[GROUPS, str(number)] = [
-                [names[its_id] for its_id in map(id, group["params"])] for group in optimizer.param_groups
+                [names[parameter_id] for parameter_id in map(id, group["params"])] for group in optimizer.param_groups
             ]
-        for name, owner, own_name in self._all_buffers():
+        for name, owner, local_name in self._all_buffers():
             setup[BUFFERS, name] = _fingerprint(
-                owner._buffers[own_name], is_saved=own_name not in owner._non_persistent_buffers_set
+                owner._buffers[local_name], is_saved=local_name not in owner._non_persistent_buffers_set
             )
         return setup
 
@@ -403,11 +409,11 @@ class Kept:
         setup = self._setup(named)
         keys = sorted(key for key in self._changed_setup | self._differing_setup(setup) if key in setup)
         changes: dict[str, Any] = {
-            kind: {name: setup[kind, name] for its_kind, name in keys if its_kind == kind} for kind in SETUP_KINDS
+            kind: {name: setup[kind, name] for key_kind, name in keys if key_kind == kind} for kind in SETUP_KINDS
         }
-        buffers = {name: owner._buffers[own_name] for name, owner, own_name in self._all_buffers()}
+        buffers = {name: owner._buffers[local_name] for name, owner, local_name in self._all_buffers()}
         changes[BUFFERS] = {name: buffers[name] for name in changes[BUFFERS]}
-        changes[LOOSE] = [parameter.detach() for parameter in _loose_among(named)]
+        changes[LOOSE] = [parameter.detach() for parameter in _optimizer_only_parameters(named)]
         return changes if any(changes.values()) else None
 
     @torch.no_grad()
@@ -422,14 +428,14 @@ class Kept:
             )
         for name, is_trained in state[TRAINED].items():
             _parameter_named(named, name).requires_grad_(is_trained)
-        loose = _loose_among(self.named_parameters())
-        if len(loose) != len(state[LOOSE]):
+        optimizer_only = _optimizer_only_parameters(self.named_parameters())
+        if len(optimizer_only) != len(state[LOOSE]):
             why = (
                 f"the training has {len(state[LOOSE])} parameters that belong to no kept model, and this script "
-                f"{len(loose)}: create them before the loop, or make them part of a model"
+                f"{len(optimizer_only)}: create them before the loop, or make them part of a model"
             )
             raise ConfigError("job.keep", "parameters of optimizers", why)
-        for parameter, value in zip(loose, state[LOOSE], strict=True):
+        for parameter, value in zip(optimizer_only, state[LOOSE], strict=True):
             parameter.copy_(value)
         for name, owner, own_name in self._all_buffers():
             if name in state[BUFFERS]:
@@ -442,13 +448,13 @@ def _has_state(own_state: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
     return own_state.keys() == state.keys() and all(_is_same_tensor(own_state[key], state[key]) for key in state)
 
 
-def _is_same_tensor(own: Any, other: Any) -> bool:
+def _is_same_tensor(first: Any, second: Any) -> bool:
     """Return whether both values are unsharded tensors with the same dtype, shape and bytes."""
-    if not all(isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in (own, other)):
+    if not all(isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in (first, second)):
         return False
-    if (own.dtype, own.shape) != (other.dtype, other.shape):
+    if (first.dtype, first.shape) != (second.dtype, second.shape):
         return False
-    return torch.equal(flat(own).view(torch.uint8), flat(other).to(own.device).view(torch.uint8))
+    return torch.equal(flat(first).view(torch.uint8), flat(second).to(first.device).view(torch.uint8))
 
 
 def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None, models: Sequence[nn.Module]) -> None:

@@ -112,13 +112,13 @@ class OnceStore:
         if (span, name) in self._unwritten:
             return decode(self._unwritten[span, name], device)
         path = self._folder and self._folder / f"{span.first}-{span.last}" / name
-        if (kept := self._load(path, device)) is not MISSING:
-            return kept
+        if (stored := self._load(path, device)) is not MISSING:
+            return stored
         result = self._load(saved and saved / name, device)
         data = encode(work() if result is MISSING else result)
         is_written = path is not None and self._write(path, data, step)
-        if is_written and (kept := self._load(path, device)) is not MISSING:  # another worker may have been first
-            return kept
+        if is_written and (stored := self._load(path, device)) is not MISSING:  # another worker may have been first
+            return stored
         self._unwritten[span, name] = data
         return decode(data, device)
 

@@ -32,7 +32,7 @@ def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
     With such a reason, the optimizer's state isn't divided among the workers. This is tested on small parameters.
     """
 
-    def moved(*, loud: bool) -> tuple[list[Any], str]:
+    def run_trial(*, loud: bool) -> tuple[list[Any], str]:
         """Run a trial, and return its first parameter and shared values. `loud`: all others get huge gradients."""
         random = torch.Generator().manual_seed(0)
         sizes = [
@@ -46,16 +46,16 @@ def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
             return [of_first, *(torch.randn(shape, generator=random) * (LOUD if loud else 1) for shape in others)]
 
         trial = _stand_in(optimizer, groups)
-        likes = [max(group["params"], key=torch.Tensor.dim, default=None) for group in optimizer.param_groups]
-        _construct_state(trial, optimizer, dict(zip(likes, groups, strict=True)))
+        real_parameters = [max(group["params"], key=torch.Tensor.dim, default=None) for group in optimizer.param_groups]
+        _construct_state(trial, optimizer, dict(zip(real_parameters, groups, strict=True)))
         _run_steps(trial, gradients)
         return groups[0][0].tolist(), _shared_values(trial)
 
     try:
-        is_alone = moved(loud=False) == moved(loud=True)
+        is_independent = run_trial(loud=False) == run_trial(loud=True)
     except Exception as error:
         return _describe(error)
-    return "" if is_alone else "in a trial, the gradients of some parameters changed the step of another"
+    return "" if is_independent else "in a trial, the gradients of some parameters changed the step of another"
 
 
 def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
@@ -68,31 +68,33 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
     beside a row with huge gradients.
     """
     examples = _examples(optimizer)
-    likes = [*chain(*examples)]
-    shapes = [(ROWS, WIDTH, *[1] * (like.dim() - 2)) if like.dim() > 1 else (ROWS * WIDTH,) for like in likes]
+    real_parameters = [*chain(*examples)]
+    shapes = [(ROWS, WIDTH, *[1] * (real.dim() - 2)) if real.dim() > 1 else (ROWS * WIDTH,) for real in real_parameters]
     shared_values = set[tuple[torch.dtype, str]]()
 
-    def stepped(parts: int, dtype: torch.dtype) -> list[torch.Tensor]:
+    def run_trial(parts: int, dtype: torch.dtype) -> list[torch.Tensor]:
         """Run a trial with each parameter split into so many parts, and return the rejoined weights."""
         random = torch.Generator().manual_seed(0)
 
-        def drawn() -> list[list[torch.Tensor]]:
+        def random_parts() -> list[list[torch.Tensor]]:
             """Draw random values for each parameter, split into parts; a split one gets a further, huge part."""
             values = [torch.randn(shape, generator=random, device=CPU) for shape in shapes]
-            placed = [whole.to(like.device, dtype) for whole, like in zip(values, likes, strict=True)]
-            split = [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
+            placed = [unsplit.to(real.device, dtype) for unsplit, real in zip(values, real_parameters, strict=True)]
+            split = [[part.clone() for part in unsplit.tensor_split(parts)] for unsplit in placed]
             return [[*rows, rows[0] * LOUD] if parts > 1 else rows for rows in split]
 
-        parts_of = {like: [*map(nn.Parameter, values)] for like, values in zip(likes, drawn(), strict=True)}
-        trial = _stand_in_for(optimizer, examples, parts_of)
-        _run_steps(trial, lambda: [*chain(*drawn())])
+        parts_of = {
+            real: [*map(nn.Parameter, values)] for real, values in zip(real_parameters, random_parts(), strict=True)
+        }
+        trial = _trial_copy_with_state(optimizer, examples, parts_of)
+        _run_steps(trial, lambda: [*chain(*random_parts())])
         shared_values.add((dtype, _shared_values(trial)))
         return [torch.cat([*parameters[:parts]]).detach().cpu() for parameters in parts_of.values()]
 
-    dtypes = {torch.float32, *(like.dtype for like in likes if exactly)}  # narrow ones hide most differences
+    dtypes = {torch.float32, *(real.dtype for real in real_parameters if exactly)}  # narrow ones hide most differences
     same = torch.equal if exactly else partial(torch.allclose, atol=1e-6)
     try:
-        have_same_weights = all(all(map(same, stepped(1, dtype), stepped(ROWS, dtype))) for dtype in dtypes)
+        have_same_weights = all(all(map(same, run_trial(1, dtype), run_trial(ROWS, dtype))) for dtype in dtypes)
     except Exception:
         return False
     return have_same_weights and len(shared_values) == len(dtypes)
@@ -119,7 +121,7 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
             return [(value * LOUD**seed).to(like.device) for value, seed in zip(values, seeds, strict=True)]
 
         parameters = {like: [*map(nn.Parameter, drawn(like))] for like in likes}
-        trial = _stand_in_for(optimizer, examples, parameters)
+        trial = _trial_copy_with_state(optimizer, examples, parameters)
         vars(trial).update(attributes)
         _run_steps(trial, lambda: [*chain(*map(drawn, likes))])
         if changed := [name for name, value in attributes.items() if vars(trial)[name] != value]:
@@ -181,7 +183,12 @@ def _examples(optimizer: torch.optim.Optimizer) -> list[list[nn.Parameter]]:
     Kinds differ in the number of dimensions, the dtype or the flags.
     """
     return [
-        [*{(like.dim(), like.dtype, *_flags(optimizer, like).items()): like for like in group["params"]}.values()]
+        [
+            *{
+                (parameter.dim(), parameter.dtype, *_flags(optimizer, parameter).items()): parameter
+                for parameter in group["params"]
+            }.values()
+        ]
         for group in optimizer.param_groups
     ]
 
@@ -216,7 +223,7 @@ def _cloned(value: Any) -> Any:
     return value.clone() if isinstance(value, torch.Tensor) else value
 
 
-def _stand_in_for(
+def _trial_copy_with_state(
     optimizer: torch.optim.Optimizer,
     examples: Sequence[Sequence[nn.Parameter]],
     parameters: Mapping[nn.Parameter, Sequence[nn.Parameter]],
@@ -227,11 +234,11 @@ def _stand_in_for(
         examples: for each group, some of the real parameters; see `_examples`.
         parameters: for each example, the small parameters that take its place.
     """
-    trial = _stand_in(optimizer, [[other for like in group for other in parameters[like]] for group in examples])
+    trial = _stand_in(optimizer, [[small for real in group for small in parameters[real]] for group in examples])
     _construct_state(trial, optimizer, parameters)
-    for like, others in parameters.items():
-        for other in others:
-            trial.state[other].update(_flags(optimizer, like))
+    for real, small_parameters in parameters.items():
+        for small in small_parameters:
+            trial.state[small].update(_flags(optimizer, real))
     return trial
 
 
@@ -254,20 +261,20 @@ def _construct_state(
     except Exception:  # it needs arguments that it doesn't store, or takes no groups
         shared = {key: value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)}
         trial.state.update(copy.deepcopy(shared))
-        for like, others in parameters.items():
-            for other in others:
-                trial.state[other] = copy_state(optimizer.state.get(like, {}), partial(_resized, like, other))
+        for real, small_parameters in parameters.items():
+            for small in small_parameters:
+                trial.state[small] = copy_state(optimizer.state.get(real, {}), partial(_resized, real, small))
     else:
         trial.state.update(constructed.state)
 
 
-def _resized(like: nn.Parameter, parameter: nn.Parameter, tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor of ones that stands for `tensor`, a state entry of the real parameter `like`, in a trial.
+def _resized(real: nn.Parameter, parameter: nn.Parameter, tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor of ones that stands for `tensor`, a state entry of the real parameter `real`, in a trial.
 
-    Each size that `tensor` shares with `like` becomes the matching size of the trial's `parameter`.
+    Each size that `tensor` shares with `real` becomes the matching size of the trial's `parameter`.
     """
-    sizes = {like.numel(): parameter.numel(), **dict(zip(like.shape, parameter.shape, strict=False)), 1: 1}
-    shape = parameter.shape if tensor.shape == like.shape else [sizes.get(size, size) for size in tensor.shape]
+    sizes = {real.numel(): parameter.numel(), **dict(zip(real.shape, parameter.shape, strict=False)), 1: 1}
+    shape = parameter.shape if tensor.shape == real.shape else [sizes.get(size, size) for size in tensor.shape]
     return torch.ones(shape, dtype=tensor.dtype, device=parameter.device if tensor.ndim else tensor.device)
 
 

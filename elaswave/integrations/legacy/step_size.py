@@ -82,8 +82,8 @@ class StoredRun:
             return True
         epoch, batch = self.position["place"]
         ends_epoch = batch % self.per_step or (batch and self.position.get("ends_epoch"))
-        has_place = batch == batches if ends_epoch else batch <= batches
-        return has_place and epoch * steps_in_epoch + math.ceil(batch / self.per_step) == self.position["step"]
+        position_fits = batch == batches if ends_epoch else batch <= batches
+        return position_fits and epoch * steps_in_epoch + math.ceil(batch / self.per_step) == self.position["step"]
 
 
 def possible_sizes(loader: DataLoader, run: StoredRun, world_size: int) -> list[int]:
@@ -180,17 +180,17 @@ class StepSize:
 
     def _derive(self, loader: DataLoader, run: StoredRun, find_planned_steps: Callable[[], int | None]) -> None:
         """Infer the batch size of an older run, keep it if the script asks for another, and warn if in doubt."""
-        asked = batch_size_of(loader)
+        requested_size = batch_size_of(loader)
         with self._world.alone():
             sizes = possible_sizes(loader, run, self._workers_now)
             if len(sizes) > 1 and not isinstance(loader.dataset, IterableDataset):
                 with_events = replace(run, planned_steps=find_planned_steps())
                 sizes = possible_sizes(loader, with_events, self._workers_now) or sizes
-        size = sizes[0] if sizes else asked
-        if size != asked or self.accumulation != self._asked:
-            self.kept = [None if size == asked else size, self.accumulation]
+        size = sizes[0] if sizes else requested_size
+        if size != requested_size or self.accumulation != self._asked:
+            self.kept = [None if size == requested_size else size, self.accumulation]
             self.changes.append(KEPT_SIZE.format(size, self.accumulation))
-        if size != asked:
+        if size != requested_size:
             self.changes.append(PREMISE)
-        if doubt := doubt_about(sizes, asked):
+        if doubt := doubt_about(sizes, requested_size):
             self._world.warn(doubt)

@@ -26,25 +26,25 @@ def keep_step_size(
     `saved` has the attributes of the checkpoint's `Scales`.
     """
     args = trainer.args
-    asked = [trainer._train_batch_size, args.gradient_accumulation_steps]
+    requested_sizes = [trainer._train_batch_size, args.gradient_accumulation_steps]
     workers = saved.get("workers", 1)
-    if kept := saved.get(step_size.KEY):
-        trainer._train_batch_size, args.gradient_accumulation_steps = kept
+    if run_sizes := saved.get(step_size.KEY):
+        trainer._train_batch_size, args.gradient_accumulation_steps = run_sizes
     elif checkpoint and workers > 1:
         state = json.loads(Path(checkpoint, "trainer_state.json").read_text(encoding="utf-8"))
         position = saved.get("position") or {"step": state["global_step"], "before": 0}
         if saw_one_process(position, workers):
-            trainer._train_batch_size = state.get("train_batch_size") or asked[0]
+            trainer._train_batch_size = state.get("train_batch_size") or requested_sizes[0]
             with world.alone():
                 accumulation = _accumulation_of_run(trainer, position, workers)
             if accumulation is None:
-                world.warn(UNKNOWN_ACCUMULATION.format(asked[1]))
-            args.gradient_accumulation_steps = accumulation or asked[1]
-    kept = [trainer._train_batch_size, args.gradient_accumulation_steps]
-    if kept == asked:
+                world.warn(UNKNOWN_ACCUMULATION.format(requested_sizes[1]))
+            args.gradient_accumulation_steps = accumulation or requested_sizes[1]
+    run_sizes = [trainer._train_batch_size, args.gradient_accumulation_steps]
+    if run_sizes == requested_sizes:
         return None
-    args.per_device_train_batch_size = kept[0]
-    return kept
+    args.per_device_train_batch_size = run_sizes[0]
+    return run_sizes
 
 
 def _accumulation_of_run(trainer: Any, position: Mapping[str, Any], workers: int) -> int | None:

@@ -88,8 +88,8 @@ def saved_parameters(model: Any) -> list[nn.Parameter]:
     from peft import get_peft_model_state_dict
 
     parameters = dict(model.named_parameters(remove_duplicate=False))
-    stand_ins = {name: torch.zeros(()).expand(parameter.shape) for name, parameter in parameters.items()}
-    state = model.state_dict() | stand_ins
+    placeholders = {name: torch.zeros(()).expand(parameter.shape) for name, parameter in parameters.items()}
+    state = model.state_dict() | placeholders
     names = {id(tensor): name for name, tensor in state.items()}
     selected = {
         names.get(id(tensor))
@@ -124,7 +124,7 @@ def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **opt
         main_tasks.do_jointly(task, partial(write_whole_model, job, model, write))
     else:
         _check_all_call(job, "save_pretrained with a state_dict of shards")
-        write_on_main(job, state, lambda whole: write(state_dict=whole))
+        write_on_main(job, state, lambda unsharded: write(state_dict=unsharded))
 
 
 def _merge_and_unload(job: Job, model: Any, /, *args: Any, **options: Any) -> Any:
@@ -157,14 +157,14 @@ def _modules_with(method: str, model: nn.Module) -> list[nn.Module]:
 
 
 def _replace_shards(
-    wholes: Mapping[Any, torch.Tensor], model: nn.Module, state: dict[str, Any], prefix: str, _: Any
+    unsharded: Mapping[Any, torch.Tensor], model: nn.Module, state: dict[str, Any], prefix: str, _: Any
 ) -> None:
-    """Replace the shards in a `state_dict` by the unsharded weights in `wholes`, and drop all other shards.
+    """Replace the shards in a `state_dict` by the unsharded weights in `unsharded`, and drop all other shards.
 
     Tied weights become one tensor.
     """
     for name, parameter in model.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
-        if parameter in wholes:
-            state[name] = wholes[parameter]
+        if parameter in unsharded:
+            state[name] = unsharded[parameter]
         elif isinstance(parameter, DTensor):
             state.pop(name, None)

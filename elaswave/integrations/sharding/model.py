@@ -121,7 +121,7 @@ def shard_model(
     if sharding.broadcasts_weights:
         start_from_rank_0(model)
     if sharding.stays_whole:
-        _keep_whole(model, sharding, mesh)
+        _shard_only_master_weights(model, sharding, mesh)
         use_masters(optimizers)
         return
     if sharding.efficient_loading and starts_as_main() and not successor.is_successor():
@@ -141,10 +141,10 @@ def shard_model(
         fsdp.register_fsdp_forward_method(model, "generate")
     sharded = dict(model.named_parameters())
     for optimizer in optimizers:
-        use_shards(optimizer, {whole: sharded[name] for whole, name in names.items()})
+        use_shards(optimizer, {unsharded: sharded[name] for unsharded, name in names.items()})
 
 
-def _keep_whole(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> None:
+def _shard_only_master_weights(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> None:
     """Shard only a model's master weights, and keep its unsharded weights on each worker, as ZeRO-1 and 2 do."""
     left_out = _unsharded_parameters(model, sharding, mesh)
     add_masters(model, mesh, left_out, bf16=bool(sharding.bf16), offload=sharding.offload)
@@ -167,9 +167,9 @@ def use_masters(optimizers: Iterable[Any]) -> None:
                 reason = "changes the weights in train() and eval(), but ZeRO-1 and 2 gather them only after its step"
                 remedy = "use ZeRO-3 or FSDP, or another optimizer"
                 raise NotElastic("optimizer", type(optimizer).__name__, reason, remedy)
-            for whole in filter(master_of, group["params"]):
-                if state := optimizer.state.pop(whole, None):
-                    master = optimized(whole)
+            for unsharded in filter(master_of, group["params"]):
+                if state := optimizer.state.pop(unsharded, None):
+                    master = optimized(unsharded)
                     optimizer.state[master] = {name: _like_master(value, master) for name, value in state.items()}
             group["params"] = [*map(optimized, group["params"])]
 
@@ -264,12 +264,12 @@ def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh
     """Return the parameters of ignored modules and those that FSDP2 can't gather, and move them to the device."""
     pattern = sharding.ignored_modules
     ignored = [module for name, module in model.named_modules() if pattern and re.fullmatch(pattern, name)]
-    whole = {parameter for module in ignored for parameter in module.parameters()}
-    whole |= {parameter for parameter in model.parameters() if not _can_be_sharded(parameter, sharding)}
-    for parameter in whole:
+    unsharded = {parameter for module in ignored for parameter in module.parameters()}
+    unsharded |= {parameter for parameter in model.parameters() if not _can_be_sharded(parameter, sharding)}
+    for parameter in unsharded:
         if not parameter.is_meta:
             parameter.data = parameter.data.to(mesh.device_type)
-    return whole
+    return unsharded
 
 
 def shards_all_trained(model: nn.Module, sharding: Sharding) -> bool:

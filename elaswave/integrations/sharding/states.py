@@ -62,11 +62,11 @@ def _gather(engine: Any, tensor: Any, *, keeps: bool, in_bf16: bool) -> torch.Te
     """Gather one tensor with all workers; if this worker `keeps` it, return it mapped from a temporary file."""
     is_rounded = in_bf16 and tensor.requires_grad and tensor.dtype is torch.float32
     dtype = torch.bfloat16 if is_rounded else tensor.dtype
-    whole = gather_to_main(engine, tensor, dtype)
+    unsharded = gather_to_main(engine, tensor, dtype)
     if not keeps:
         return None
-    assert whole is not None
-    return spill(whole.to("cpu", dtype, copy=True))
+    assert unsharded is not None
+    return spill(unsharded.to("cpu", dtype, copy=True))
 
 
 def accept_whole_state(owner: nn.Module | Optimizer) -> None:

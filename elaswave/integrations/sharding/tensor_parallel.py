@@ -79,12 +79,12 @@ def _meshes_of_job(plain_meshes: Callable[[Any], Any], config: Any) -> Any:
     if launched.role.job is None:
         launched.role.follow_job(job)
     with launched.launcher_variables_restored():  # they tell which shard this worker begins with
-        of_all = job.mesh()
-    grid = grid_for(_groups_of(config), of_all.size())
-    kind = of_all.device_type
+        world_mesh = job.mesh()
+    grid = grid_for(_groups_of(config), world_mesh.size())
+    device_type = world_mesh.device_type
     shape = 1, grid.replicas, grid.shards, grid.mp_size
-    mesh = init_device_mesh(kind, shape, mesh_dim_names=("pp", "dp_replicate", "fsdp", "tp"))
-    return torch.empty(0, device=kind).device, TransformersDeviceMesh(mesh, mesh)
+    mesh = init_device_mesh(device_type, shape, mesh_dim_names=("pp", "dp_replicate", "fsdp", "tp"))
+    return torch.empty(0, device=device_type).device, TransformersDeviceMesh(mesh, mesh)
 
 
 def _groups_of(config: Any) -> Groups:

@@ -26,14 +26,14 @@ def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype)
     def attempt() -> torch.Tensor | None:
         if not engine.can_communicate or shards.device_mesh.size() != len(engine.loop.workers.ids):
             return shards.full_tensor()
-        whole = torch.zeros(shards.shape, dtype=dtype) if engine.loop.workers.is_first else None
-        engine.collectives.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, whole))
-        return whole
+        unsharded = torch.zeros(shards.shape, dtype=dtype) if engine.loop.workers.is_first else None
+        engine.collectives.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, unsharded))
+        return unsharded
 
-    return engine.unsharded_tensors.gather(attempt) if _has_plain_rows(shards) else shards.full_tensor()
+    return engine.unsharded_tensors.gather(attempt) if _is_sharded_by_fsdp_only(shards) else shards.full_tensor()
 
 
-def _has_plain_rows(tensor: DTensor) -> bool:
+def _is_sharded_by_fsdp_only(tensor: DTensor) -> bool:
     """Return whether a tensor is sharded as by FSDP2 alone, also with replicas, and not by tensor parallelism."""
     ranks = tensor.device_mesh.mesh.flatten().tolist()
     is_by_rows = tuple(tensor.placements) in ((Shard(0),), (Replicate(), Shard(0)))
@@ -42,8 +42,8 @@ def _has_plain_rows(tensor: DTensor) -> bool:
     )
 
 
-def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.Tensor | None) -> None:
-    """Send the local shards of the first replica's members to the first of them, which fills `whole`.
+def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, unsharded: torch.Tensor | None) -> None:
+    """Send the local shards of the first replica's members to the first of them, which fills `unsharded`.
 
     They travel along a tree, in which a subtree has consecutive rows.
     """
@@ -60,7 +60,7 @@ def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.T
 
     (on_host,) = group.communicator.read([own_shard.to(dtype).contiguous()])
     end = max((ranks.stop for ranks in position.subtrees), default=group.rank + 1)
-    rows = on_host.new_empty(row_of(end), *tensor.shape[1:]) if whole is None else whole
+    rows = on_host.new_empty(row_of(end), *tensor.shape[1:]) if unsharded is None else unsharded
     rows[: len(on_host)] = on_host
     group.shift([], [(ranks.start, rows[row_of(ranks.start) : row_of(ranks.stop)]) for ranks in position.subtrees])
     if position.parent is not None:

@@ -149,19 +149,19 @@ def _whole(tensor: Any) -> torch.Tensor | None:
     """Return an unsharded float32 copy of a tensor, or None for None. For a sharded tensor this is a collective."""
     if tensor is None:
         return None
-    whole = cast(DTensor, tensor.detach()).full_tensor() if isinstance(tensor, DTensor) else tensor.detach()
-    return whole.to(torch.float32, copy=True)
+    unsharded = cast(DTensor, tensor.detach()).full_tensor() if isinstance(tensor, DTensor) else tensor.detach()
+    return unsharded.to(torch.float32, copy=True)
 
 
 def _set_whole(tensor: Any, value: torch.Tensor) -> None:
     """Copy an unsharded `value` into a tensor; a sharded tensor takes only this worker's local shard of it."""
     if tensor is None:
         raise ValueError("a gradient can be set only between the backward pass and the optimizer's step")
-    whole = value.detach().reshape(tensor.shape)
+    unsharded = value.detach().reshape(tensor.shape)
     if isinstance(tensor, DTensor):
-        local_shard_of(tensor).copy_(local_slice_of(whole, tensor))
+        local_shard_of(tensor).copy_(local_slice_of(unsharded, tensor))
     else:
-        tensor.detach().copy_(whole)
+        tensor.detach().copy_(unsharded)
 
 
 def show_parameters(model: nn.Module, engine: ShardedEngine) -> None:

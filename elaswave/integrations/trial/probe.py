@@ -165,9 +165,9 @@ class Probe:
     def _shuffles(self) -> bool:
         """Whether the script has a sampler that shuffles, which excuses updates that differ between two runs."""
         data = self._torch.utils.data
-        drawing = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
+        random_samplers = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
         samplers = live_instances(data.Sampler)
-        return any(isinstance(sampler, drawing) or getattr(sampler, "shuffle", False) for sampler in samplers)
+        return any(isinstance(sampler, random_samplers) or getattr(sampler, "shuffle", False) for sampler in samplers)
 
 
 def _untested_sources_in_use() -> list[str]:

@@ -66,15 +66,15 @@ def lines_ahead() -> list[str]:
     An installed package counts as the script if it is the last one in the stack that is no framework.
     """
     running = [*takewhile(lambda frame: frame.f_trace is _mark, _stack())]
-    own = [frame for frame in running if package_of(frame) not in LIBRARIES]
-    places = []
-    for frame in reversed(own):
+    script_frames = [frame for frame in running if package_of(frame) not in LIBRARIES]
+    line_ranges = []
+    for frame in reversed(script_frames):
         file = frame.f_code.co_filename
-        if package_of(frame) in ("__main__", package_of(own[-1])) or is_user_code(file):
+        if package_of(frame) in ("__main__", package_of(script_frames[-1])) or is_user_code(file):
             lines = lines_after(_tree_of(file), frame.f_lineno, has_looped=frame is running[-1])
             if lines:
-                places.append(f"{file}:{lines[0]}" + (f"-{lines[-1]}" if len(lines) > 1 else ""))
-    return places
+                line_ranges.append(f"{file}:{lines[0]}" + (f"-{lines[-1]}" if len(lines) > 1 else ""))
+    return line_ranges
 
 
 def loop_around(tree: ast.Module, line: int) -> range:
@@ -96,13 +96,16 @@ def lines_after(tree: ast.Module, line: int, *, has_looped: bool) -> range:
 
 def _statements_around(tree: ast.Module, line: int) -> list[tuple[ast.stmt, Sequence[ast.stmt]]]:
     """List the statements of a function that contain a line, outermost first, each with those that run after it."""
-    found: list[tuple[ast.stmt, Sequence[ast.stmt]]] = []
+    enclosing: list[tuple[ast.stmt, Sequence[ast.stmt]]] = []
     for parent in ast.walk(tree):
         for block, then in _blocks_of(parent):
             for index, node in enumerate(block):
                 if line in _lines_of([node]):
-                    found = [*([] if isinstance(parent, SCOPES) else found), (node, [*block[index + 1 :], *then])]
-    return found
+                    enclosing = [
+                        *([] if isinstance(parent, SCOPES) else enclosing),
+                        (node, [*block[index + 1 :], *then]),
+                    ]
+    return enclosing
 
 
 def _blocks_of(node: ast.AST) -> Iterator[tuple[list[ast.stmt], list[ast.stmt]]]:

@@ -74,12 +74,12 @@ class SeededBatches:
         The first call searches for generators, and loads again if loading has made new ones.
         """
         if self._other_generators is None:  # searched this late, as `worker_init_fn` may make generators
-            others = OwnGenerators()
-            self._other_generators = others
+            other_generators = OwnGenerators()
+            self._other_generators = other_generators
             roots = {"dataset": self._dataset, "collate_fn": self._collate}
-            others.find(roots, self.attribute_generators)
+            other_generators.find(roots, self.attribute_generators)
             batch = self._load_seeded(position, load)
-            if not others.find(roots, self.attribute_generators):
+            if not other_generators.find(roots, self.attribute_generators):
                 return batch
         seed_all(self._seed, DATA, *position, script_generators=self.attribute_generators)
         with self._other_generators.seeded(self._seed, DATA, *position):
@@ -228,11 +228,13 @@ class Batches:
         if self.stream:
             return None
         loader = self.loader
-        is_of_torch = type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
-        tells_size = is_of_torch or is_plain(loader.batch_sampler)
+        has_torch_samplers = (
+            type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
+        )
+        has_reliable_length = has_torch_samplers or is_plain(loader.batch_sampler)
         is_drawn = self._order is not None and self._order.epoch == epoch
         # Other samplers may decide anew each time how many batches there are; within an epoch, its order is needed.
-        if tells_size and not is_drawn and not 0 < needed.start < len(loader):
+        if has_reliable_length and not is_drawn and not 0 < needed.start < len(loader):
             return len(loader)
         return self._order_of(epoch).size(needed)
 
@@ -328,8 +330,8 @@ class Batches:
 
         The script may have changed its sampler since the order was drawn.
         """
-        is_of_torch = type(self.loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
-        if self._order is None or (is_of_torch and type(self.loader.batch_sampler) is BatchSampler):
+        has_torch_sampler = type(self.loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
+        if self._order is None or (has_torch_sampler and type(self.loader.batch_sampler) is BatchSampler):
             return None
         return self._order.stored()
 
@@ -387,13 +389,13 @@ class Batches:
         Persistent ones must only in a new epoch, if the script has perhaps changed what they have a copy of.
         """
         loader = self.loader
-        is_new = position[0] != self._loaded_epoch
+        is_new_epoch = position[0] != self._loaded_epoch
         self._loaded_epoch = position[0]
-        if not loader.persistent_workers or not is_new:
+        if not loader.persistent_workers or not is_new_epoch:
             return not loader.persistent_workers
-        before = self._digest_of_copies
+        previous_digest = self._digest_of_copies
         self._digest_of_copies = digest_of({"data": loader.dataset, "collate_fn": loader.collate_fn})
-        return self._digest_of_copies != before
+        return self._digest_of_copies != previous_digest
 
 
 def _arrays_within(thing: Any, depth: int) -> Iterator[Any]:

@@ -68,8 +68,8 @@ class Epochs:
         """
         epoch, numbers = self.batches_of(step)
         _, number = position
-        is_of_other = number - numbers.start in {*rechecked(step, len(numbers))} - {*missing()}
-        yield from ((epoch, numbers[index]) for index in missing() if is_of_other or numbers[index] > number)
+        is_rechecked = number - numbers.start in {*rechecked(step, len(numbers))} - {*missing()}
+        yield from ((epoch, numbers[index]) for index in missing() if is_rechecked or numbers[index] > number)
         while step < self.last_step and numbers.stop != self.epoch_size:
             step += 1
             epoch, numbers = self.batches_of(step)

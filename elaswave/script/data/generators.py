@@ -117,11 +117,11 @@ def script_variables() -> dict[str, Any]:
 
 def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield every random generator that can be reached from some objects, with the shortest path to it."""
-    waiting = deque(HeldObject(thing, name, None) for name, thing in roots.items())
+    queue = deque(HeldObject(thing, name, None) for name, thing in roots.items())
     seen = dict[int, Any]()  # holds the objects, so that no id is used again
-    shortened = set[int]()
-    while waiting and len(seen) < OBJECTS_MAX:
-        reached = waiting.popleft()
+    truncated_containers = set[int]()
+    while queue and len(seen) < OBJECTS_MAX:
+        reached = queue.popleft()
         thing, kind = reached.thing, type(reached.thing)  # `isinstance` would ask proxies for their class
         if id(thing) in seen or issubclass(kind, (*LEAVES, random.SystemRandom)):
             continue
@@ -129,14 +129,14 @@ def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         if not issubclass(kind, GENERATOR_TYPES):
             entries = _entries(thing, ENTRIES_MAX + 1)
             if len(entries) > ENTRIES_MAX:
-                shortened.add(id(thing))
-            waiting.extend(HeldObject(part, name, reached) for name, part in (*entries, *_parts(thing)))
+                truncated_containers.add(id(thing))
+            queue.extend(HeldObject(part, name, reached) for name, part in (*entries, *_parts(thing)))
             continue
         yield "/".join(str(step.name) for step in reached.way_back()), thing
         for holder in reached.way_back():
-            if id(holder.thing) in shortened:
-                shortened.remove(id(holder.thing))
-                waiting.extend(HeldObject(part, name, holder) for name, part in _entries(holder.thing, OBJECTS_MAX))
+            if id(holder.thing) in truncated_containers:
+                truncated_containers.remove(id(holder.thing))
+                queue.extend(HeldObject(part, name, holder) for name, part in _entries(holder.thing, OBJECTS_MAX))
 
 
 def _entries(thing: Any, limit: int) -> list[tuple[str | int, Any]]:
@@ -206,17 +206,17 @@ def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:
 def _named_by(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the global variables that some code names, also in the modules that it names, as in `utils.rng`."""
     names = _names_in(code)
-    waiting = deque([("", namespace)])
+    queue = deque([("", namespace)])
     seen = {id(namespace)}
-    while waiting:
-        prefix, variables = waiting.popleft()
+    while queue:
+        prefix, variables = queue.popleft()
         for name in filter(variables.__contains__, names):
             value = variables[name]
             if not issubclass(type(value), ModuleType):
                 yield prefix + name, value
             elif id(inner := object.__getattribute__(value, "__dict__")) not in seen:
                 seen.add(id(inner))
-                waiting.append((f"{prefix}{name}.", inner))
+                queue.append((f"{prefix}{name}.", inner))
 
 
 def _names_in(code: CodeType) -> list[str]:

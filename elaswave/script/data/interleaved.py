@@ -82,8 +82,10 @@ class InterleavedLoader:
             self._snapshot = Snapshot()
             self._batches_given = 0
         self._is_resumed = False
-        whole: Any = self._loader.dataset  # it has got the framework's `set_epoch`, which the ranks' parts need
-        return self._read(whole.epoch if len(self._streams) > 1 else self.passes, self._snapshot)
+        undivided_stream: Any = (
+            self._loader.dataset
+        )  # it has got the framework's `set_epoch`, which the ranks' parts need
+        return self._read(undivided_stream.epoch if len(self._streams) > 1 else self.passes, self._snapshot)
 
     def _read(self, epoch: int, start: Snapshot) -> Iterator[Any]:
         """Yield the batches of a pass that were not given yet, from each process in turn, reading on from `start`.

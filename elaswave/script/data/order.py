@@ -192,16 +192,18 @@ class SamplerReader:
         self._place: Callable[[], AbstractContextManager[None]] = nullcontext if is_of_rank else _without_ranks
         self._loader = loader
         self.epoch = epoch
-        of_script = getattr(loader.batch_sampler, "whole_batches", loader.batch_sampler)  # an adapter may split these
-        given = loader.sampler, of_script
+        batch_sampler = getattr(
+            loader.batch_sampler, "whole_batches", loader.batch_sampler
+        )  # an adapter may split these
+        given = loader.sampler, batch_sampler
         inner = [getattr(sampler, "sampler", None) for sampler in given]  # a batch sampler may contain a sampler
         samplers = [sampler for sampler in (*given, *inner) if sampler is not None]
-        attributes = [*generators_of([loader, *samplers])]
-        others = OwnGenerators()
-        others.find({"sampler": of_script}, attributes)
-        self._generators = [*GLOBAL_GENERATORS, *attributes, *others.keys]
-        seed_all(seed, DATA, epoch, script_generators=attributes)
-        with others.seeded(seed, DATA, epoch), self._place():
+        attribute_generators = [*generators_of([loader, *samplers])]
+        other_generators = OwnGenerators()
+        other_generators.find({"sampler": batch_sampler}, attribute_generators)
+        self._generators = [*GLOBAL_GENERATORS, *attribute_generators, *other_generators.keys]
+        seed_all(seed, DATA, epoch, script_generators=attribute_generators)
+        with other_generators.seeded(seed, DATA, epoch), self._place():
             for sampler in samplers:
                 if hasattr(sampler, "set_epoch") and not is_of_rank:
                     sampler.set_epoch(epoch)
@@ -220,14 +222,14 @@ class SamplerReader:
 
     def permuted(self) -> PermutedBatches | None:
         """Return all batches if they can be computed without reading the sampler; otherwise None."""
-        with self._drawing():
+        with self._sampler_rng_states():
             return permuted_batches(self._loader.batch_sampler)
 
     def read(self, indices: int) -> list[Any]:
         """Read and return the next batches, until they have so many indices or the sampler ends."""
         batches = list[Any]()
         count = 0
-        with self._drawing():
+        with self._sampler_rng_states():
             for batch in self._batches:
                 batches.append(batch)
                 count += length_of(batch) or 1
@@ -239,7 +241,7 @@ class SamplerReader:
         return batches
 
     @contextmanager
-    def _drawing(self) -> Iterator[None]:
+    def _sampler_rng_states(self) -> Iterator[None]:
         """Give the generators the states that the sampler has left them in, and restore the present ones afterwards."""
         with restoring(self._generators), self._place():
             for generator, state in zip(self._generators, self._states, strict=True):
@@ -257,14 +259,14 @@ def _without_ranks() -> Iterator[None]:
     is_initialized = torch.distributed.is_initialized
     reader = threading.current_thread()
 
-    def answer() -> bool:
+    def is_initialized_for_others() -> bool:
         if threading.current_thread() is not reader:
             return is_initialized()
         if this_worker.is_unedited:
             warn_once(log, HIDDEN_GROUP)
         return False
 
-    with assigned(torch.distributed, is_initialized=answer):
+    with assigned(torch.distributed, is_initialized=is_initialized_for_others):
         yield
 
 
@@ -275,8 +277,8 @@ def _may_show_ranks() -> bool:
     """
     if not torch.distributed.is_available():
         return False
-    plain = torch.distributed.distributed_c10d.is_initialized
-    return plain() or torch.distributed.is_initialized is not plain
+    torch_is_initialized = torch.distributed.distributed_c10d.is_initialized
+    return torch_is_initialized() or torch.distributed.is_initialized is not torch_is_initialized
 
 
 def _array_of(indices: list[Any]) -> np.ndarray:

@@ -23,8 +23,11 @@ NOT_ITERATED = (
 def has_own_iteration(loader: Any) -> bool:
     """Return whether other code than that of torch's or torchdata's loader iterates over this one."""
     stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", DataLoader)
-    own, *plain = ([getattr(kind, name, None) for name in ITERATION] for kind in (type(loader), DataLoader, stateful))
-    return own not in plain
+    methods, *stock_methods = (
+        [getattr(loader_class, name, None) for name in ITERATION]
+        for loader_class in (type(loader), DataLoader, stateful)
+    )
+    return methods not in stock_methods
 
 
 def without_own_iteration(loader: DataLoader) -> DataLoader:

@@ -107,12 +107,12 @@ def _draws_as_expected(sampler: Any) -> bool:
     generators = [torch.default_generator, *filter(None, [sampler.generator])]
     if torch.get_default_device().type != "cpu" or generators[-1].device.type != "cpu":
         return False
-    twin = copy.copy(sampler)
-    twin.data_source = range(TWIN_SAMPLES)
+    small_copy = copy.copy(sampler)
+    small_copy.data_source = range(TWIN_SAMPLES)
     with restoring(generators):
-        expected = _permutation_of(_generator_state_of(twin), TWIN_SAMPLES).tolist()
+        expected = _permutation_of(_generator_state_of(small_copy), TWIN_SAMPLES).tolist()
     with restoring(generators):
-        return list(twin) == expected
+        return list(small_copy) == expected
 
 
 def _permutation_of(generator_state: bytes, num_samples: int) -> np.ndarray:

@@ -63,9 +63,9 @@ def compared(data: RankData) -> RankData:
     """
     loader = _made(data, 0)
     data = replace(data, has_indices=_has_indices(loader))
-    digest = _first_digest(data, loader, 0)
-    are_alike = digest == _first_digest(data, _made(data, 1), 1)
-    if not are_alike and digest != _first_digest(data, _made(data, 0), 0):
+    digest = _first_batch_digest(data, loader, 0)
+    are_alike = digest == _first_batch_digest(data, _made(data, 1), 1)
+    if not are_alike and digest != _first_batch_digest(data, _made(data, 0), 0):
         raise NotElastic("the training loader", type(data.own_loader).__name__, *UNREPEATABLE)
     return replace(data, are_alike=are_alike, digest=digest)
 
@@ -83,7 +83,7 @@ def _has_indices(loader: Any) -> bool:
     return loader.batch_sampler is not None and type(loader).__len__ is DataLoader.__len__
 
 
-def _first_digest(data: RankData, loader: Any, rank: int, seed: int = 0, epoch: int = 0) -> str:
+def _first_batch_digest(data: RankData, loader: Any, rank: int, seed: int = 0, epoch: int = 0) -> str:
     with restoring(GLOBAL_GENERATORS), closing(RankReader(data, loader, rank, seed)) as reader:
         return digest_with_objects(reader.get((epoch, 0)))
 
@@ -123,13 +123,13 @@ class RankReader:
             if self.stream is None:
                 self._begin_epoch(epoch)
                 return self._indexed.size(epoch, needed) or 0
-            told = self._data.length or ENDLESS * max(1, len(needed))
-            if not needed or needed.start >= told:
-                return told
-            known = needed.start + self.stream.num_left(
-                (epoch, needed.start), min(len(needed) + 1, told - needed.start)
+            declared_size = self._data.length or ENDLESS * max(1, len(needed))
+            if not needed or needed.start >= declared_size:
+                return declared_size
+            batches_seen = needed.start + self.stream.num_left(
+                (epoch, needed.start), min(len(needed) + 1, declared_size - needed.start)
             )
-        return known if known <= needed.stop else told
+        return batches_seen if batches_seen <= needed.stop else declared_size
 
     def get(self, position: BatchPosition) -> Any:
         self.idle_steps = 0
@@ -213,14 +213,14 @@ class InterleavedRanks(Stream):
     def _warn_of_unread_epochs(self, epoch: int, rank: int) -> None:
         """Warn if a loader's batches depend on its earlier iterations, which only the failed worker has made."""
         if epoch and not self.bookmarks.get(str(rank)):
-            first_digest = partial(_first_digest, self._data, _made(self._data, rank), rank, self._seed, epoch)
+            first_digest = partial(_first_batch_digest, self._data, _made(self._data, rank), rank, self._seed, epoch)
             if first_digest() != first_digest():  # two iterations over the same loader
                 worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
 
     def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
         """Warn, once, if a loader that is made now begins this epoch otherwise than the one that the script holds."""
         data = self._data
-        first_digest = partial(_first_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
+        first_digest = partial(_first_batch_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
         if self._own_beginning[0] != epoch:
             if data.reads_own and (reader := self._readers.pop(data.own_rank, None)) is not None:
                 reader.close()  # a loader may allow only one iteration at a time

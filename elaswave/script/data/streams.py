@@ -186,7 +186,7 @@ class Stream:
         """
         if position != self._first_of_step:
             self._first_needed = min(position, self._first_of_step) if keeps_last else position
-            self._batches = {place: batch for place, batch in self._batches.items() if place >= self._first_needed}
+            self._batches = {cached: batch for cached, batch in self._batches.items() if cached >= self._first_needed}
             self._first_of_step = position
 
     def resume(self, bookmarks: Any) -> None:
@@ -199,20 +199,20 @@ def _parts(data: Any) -> list[Any]:
     if isinstance(data, getattr(sys.modules.get("datasets"), "IterableDataset", ())):
         DATASETS_INTERNALS.check()
     parts = []
-    waiting = [getattr(data, "_ex_iterable", None)]
-    while waiting:
-        if (part := waiting.pop()) is not None:
+    unvisited = [getattr(data, "_ex_iterable", None)]
+    while unvisited:
+        if (part := unvisited.pop()) is not None:
             parts.append(part)
-            waiting += [getattr(part, "ex_iterable", None), *getattr(part, "ex_iterables", [])]
+            unvisited += [getattr(part, "ex_iterable", None), *getattr(part, "ex_iterables", [])]
     return parts
 
 
 def is_resumable(data: Any) -> bool:
     """Return whether iterable data resumes exactly from its state. Data that is not from `datasets` is assumed to."""
     parts = _parts(data)
-    buffers = any(type(part).__name__ in BUFFERING_PARTS and part.buffer_size > 1 for part in parts)
-    tables = getattr(getattr(data, "_formatting", None), "is_table", False)
-    return not buffers and not (tables and any(getattr(part, "batched", False) for part in parts))
+    has_shuffle_buffer = any(type(part).__name__ in BUFFERING_PARTS and part.buffer_size > 1 for part in parts)
+    yields_tables = getattr(getattr(data, "_formatting", None), "is_table", False)
+    return not has_shuffle_buffer and not (yields_tables and any(getattr(part, "batched", False) for part in parts))
 
 
 def count_lanes(data: Any, per_round: int) -> int:
@@ -431,7 +431,9 @@ class LaneReader:
         """Open a lane at its last bookmark that doesn't lie beyond the wanted batch, or else at its start."""
         bookmarks = self.bookmarks.get(str(index), [])
         usable = [
-            [read, *rest] for its_epoch, read, *rest in bookmarks if its_epoch == epoch and read <= batches_before
+            [batches_read, *rest]
+            for saved_epoch, batches_read, *rest in bookmarks
+            if saved_epoch == epoch and batches_read <= batches_before
         ]
         return self._new_lane(index, epoch, usable[-1] if usable else None)
 
@@ -548,8 +550,8 @@ class WholeStream(Stream):
         self._loaded = iter(())
         reader = self._by_ranks(epoch)
         self._loader, self._seeded_data = self._undivided if reader is None else (reader, reader)
-        for its_epoch, batches_read, passes, state in reversed(self.bookmarks):
-            if self._seeded_data is not None and its_epoch == epoch and batches_read <= number:
+        for saved_epoch, batches_read, passes, state in reversed(self.bookmarks):
+            if self._seeded_data is not None and saved_epoch == epoch and batches_read <= number:
                 self._loader.load_state_dict(states.from_text(state))
                 self._batches_read = batches_read
                 self._passes = passes - 1  # `_begin_pass` counts it again

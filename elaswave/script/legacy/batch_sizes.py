@@ -60,9 +60,9 @@ def _reaches_bookmark(loader: DataLoader, seed: int, lanes: int, bookmarks: Mapp
     lane = min(bookmarks, key=int)
     epoch, batches_read, *_ = bookmarks[lane][-1]
     digests = set[str]()
-    for known in (bookmarks[lane], bookmarks[lane][:-1]):
+    for positions in (bookmarks[lane], bookmarks[lane][:-1]):
         reader = LaneReader(loader, seed, lanes)
-        reader.bookmarks = {lane: known}
+        reader.bookmarks = {lane: positions}
         batch, *_ = reader.__getitems__([(epoch, batches_read * lanes + int(lane))])
         digests.add(digest_of_batch(batch))
     return len(digests) == 1

@@ -135,12 +135,12 @@ def _changes_of_set_epoch(kind: LoopKind) -> list[str]:
 
 def data_marks(kind: LoopKind) -> dict[str, bool]:
     """Return the checkpoint entries for those rules of data loading that are fixed when a run starts."""
-    kept = {
+    rules = {
         BY_RANK_KEY: kind.loads_by_rank,
         BY_SUBSTEP_KEY: kind.batches_by_substep,
         SANITY_KEY: kind.follows_sanity_check,
     }
-    return {key: True for key, holds in kept.items() if holds}
+    return {key: True for key, holds in rules.items() if holds}
 
 
 def marks(first_epoch: int, first_set_epoch: int = 0, first_epoch_by_shards: int = 0) -> dict[str, int]:

@@ -94,10 +94,10 @@ def _present_or_new(roots: Roots, path: str, kind: Sequence[Any], *, is_renewed:
         present = _follow(roots, path)
     except (LookupError, AttributeError, TypeError, ValueError):
         return new
-    is_alike = type(present) is type(new)
-    if is_alike and isinstance(new, objects.ARRAYS):
-        is_alike = present.shape == new.shape and present.dtype == new.dtype
-    return present if is_alike and not is_renewed else new
+    fits = type(present) is type(new)
+    if fits and isinstance(new, objects.ARRAYS):
+        fits = present.shape == new.shape and present.dtype == new.dtype
+    return present if fits and not is_renewed else new
 
 
 def _named(module: str, name: str) -> Any:
@@ -119,10 +119,10 @@ def _new(kind: str, *body: Any) -> Any:
         return named
     if kind == "defaultdict":
         return defaultdict(named)
-    made = MADE_BY[named]() if named in MADE_BY else named.__new__(named)
-    if isinstance(made, nn.Module):
-        nn.Module.__init__(made)
-    return made
+    instance = MADE_BY[named]() if named in MADE_BY else named.__new__(named)
+    if isinstance(instance, nn.Module):
+        nn.Module.__init__(instance)
+    return instance
 
 
 def _read(value: Any, by_path: Mapping[str, Any]) -> Any:

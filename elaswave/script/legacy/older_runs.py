@@ -65,17 +65,19 @@ def check_step_size(loop: "Loop") -> None:
     if workers == 1:
         return
     loader = loop.batches.loader
-    asked = batch_size_of(loader)
-    sizes = [] if asked is None or loop.batches.stream else undivided(asked, workers)
-    other_sizes = cache(partial(sizes_by_identity, loader, [size for size in sizes if size != asked], loop.data_seed))
+    requested_size = batch_size_of(loader)
+    sizes = [] if requested_size is None or loop.batches.stream else undivided(requested_size, workers)
+    other_sizes = cache(
+        partial(sizes_by_identity, loader, [size for size in sizes if size != requested_size], loop.data_seed)
+    )
     state = loop.checkpoint_state
     if state is None:
-        _tell_of_passed_checkpoint(loop, other_sizes)
+        _warn_of_skipped_checkpoint(loop, other_sizes)
     elif corrections.saw_one_process(state, workers):
         _check_resumed(loop, state, other_sizes)
 
 
-def _tell_of_passed_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[str, int]]) -> None:
+def _warn_of_skipped_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[str, int]]) -> None:
     """Warn if `auto` has passed over a checkpoint that has the same data in batches of another size.
 
     `auto` takes it for that of another training, which it may be.
@@ -94,14 +96,14 @@ def _check_resumed(loop: "Loop", state: Mapping[str, Any], other_sizes: Callable
     """Raise ConfigError if the resumed checkpoint has had another batch size, and warn if the step size is in doubt."""
     folder = loop.member.checkpoints.origin
     assert folder is not None
-    asked = batch_size_of(loop.batches.loader)
+    requested_size = batch_size_of(loop.batches.loader)
     identity = read_manifest(folder).corpus
     has_same_batches = identity == loop.member.data_identity and not loop.batches.stream
     if not has_same_batches and (size := other_sizes().get(identity)):
-        raise ConfigError("DataLoader.batch_size", asked, OTHER_SIZE.format(folder=folder, size=size))
+        raise ConfigError("DataLoader.batch_size", requested_size, OTHER_SIZE.format(folder=folder, size=size))
     if not loop.workers.is_first:
         return
     if not has_same_batches:
-        log.warning(corrections.unknown_size(asked))
+        log.warning(corrections.unknown_size(requested_size))
     if state["per_step"] > loop.request.batches_per_step:
         log.warning(OTHER_ACCUMULATION.format(now=loop.request.batches_per_step, before=state["per_step"]))

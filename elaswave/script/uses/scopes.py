@@ -96,8 +96,8 @@ def _shared_by(node: ast.AST) -> set[str]:
     used = {name.id for name in names}.union(*map(_shared_by, parts))
     if isinstance(node, ast.ClassDef):
         return used
-    own = {name.id for name in names if isinstance(name.ctx, ast.Store)} | _parameters_in(node.args)
-    return (used - own).union(*(part.names for part in parts if isinstance(part, ast.Global | ast.Nonlocal)))
+    local_names = {name.id for name in names if isinstance(name.ctx, ast.Store)} | _parameters_in(node.args)
+    return (used - local_names).union(*(part.names for part in parts if isinstance(part, ast.Global | ast.Nonlocal)))
 
 
 def _assignments_of(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr | None]]:

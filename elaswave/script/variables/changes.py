@@ -293,8 +293,8 @@ class Changes:
         """
         assert self._baseline is not None
         sets_values = self._setting is not ScriptState.NAME
-        taken = list[str]()
-        lacking = list[str]()
+        assigned_paths = list[str]()
+        unassigned_paths = list[str]()
         warned_of = list[str]()
         replaced = set[str]()  # paths whose objects are others now, with all their parts
         for change in changes:
@@ -304,16 +304,18 @@ class Changes:
             elif value is None or self._is_equal(change, value) or self._may_be_own(change, value, witnesses):
                 continue
             elif change.is_sent and sets_values and _try_to_assign(value, change, self._baseline):
-                taken.append(change.path)
+                assigned_paths.append(change.path)
                 replaced.add(change.path)
             else:
-                lacking.append(change.path)
+                unassigned_paths.append(change.path)
                 if self._setting is ScriptState.NAME or not _is_bookkeeping_of_library(change, value):
                     warned_of.append(change.path)
         if recorder is None:
             return
-        if taken or lacking:
-            restored, different = ([*map(objects.readable, paths[:RECORDED_MAX])] for paths in (taken, lacking))
+        if assigned_paths or unassigned_paths:
+            restored, different = (
+                [*map(objects.readable, paths[:RECORDED_MAX])] for paths in (assigned_paths, unassigned_paths)
+            )
             recorder.emit(Variables, restored=restored, different=different)
         if warned_of:
             remedy = "if the training needs any of it, see docs/replacements.md#new-workers"

@@ -39,12 +39,12 @@ def position_of(thing: Any, depth: int = DEPTH_MAX) -> Any:
     if not depth or not is_iterator_type(kind):
         return id(thing)
     if kind is GeneratorType:
-        own_position = thing.gi_frame and thing.gi_frame.f_lasti
+        local_state = thing.gi_frame and thing.gi_frame.f_lasti
         parts = gc.get_referents(thing) if thing.gi_suspended else []
     elif any(map(is_native_iterator_type, kind.__mro__)):
-        own_position = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
+        local_state = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
         parts = gc.get_referents(thing)
     else:
-        own_position = None
+        local_state = None
         parts = [*objects.attributes_of(thing).values()]
-    return own_position, [position_of(part, depth - 1) for part in parts]
+    return local_state, [position_of(part, depth - 1) for part in parts]

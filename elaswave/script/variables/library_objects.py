@@ -113,10 +113,10 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
     verdict = Verdict.PLAIN
     seen = {} if seen is None else seen
     seen[id(thing)] = thing
-    waiting = deque([thing])
+    queue = deque([thing])
     is_large = False
-    while waiting:
-        holder = waiting.popleft()
+    while queue:
+        holder = queue.popleft()
         is_large |= issubclass(type(holder), dict | set) and length_of(holder) > KEYS_MAX
         for part in _parts_of(holder):
             role = role_of(type(part))
@@ -130,7 +130,7 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
                 is_large = True
             else:
                 seen[id(part)] = part
-                waiting.append(part)
+                queue.append(part)
     return Verdict.LARGE if is_large and verdict is Verdict.PLAIN else verdict
 
 

@@ -151,7 +151,7 @@ class MainValues:
             return
         scan = self._watch.scan(self._roots(), is_limited=is_limited)
         scan.changes = {path: change for path, change in scan.changes.items() if not (change and change.is_probe)}
-        self._disown(scan)
+        self._unmark_locally_changed(scan)
         if not self._is_asked:
             self._omit(scan, self._changed_by_all(scan))
         (self._changed if self._is_asked else self._changed_early).update(scan.changes)
@@ -164,7 +164,7 @@ class MainValues:
             self._omit(scan, [*scan.changes])
             self._on_device.add(copy_on_devices(scan))
 
-    def _disown(self, scan: Scan) -> None:
+    def _unmark_locally_changed(self, scan: Scan) -> None:
         """Stop counting the paths that this worker has changed as the main worker's.
 
         A new container has none of the main worker's entries, so their paths go, too.
@@ -177,7 +177,7 @@ class MainValues:
             self._unremarkable.update(scan.too_large)
         records = self._outbox.committed.records
         containers = [path for path in changed if path in records and records[path].entries]
-        if replaced := tuple(f"{path}[" for path in containers if not _has_kept_keys(scan.nodes.get(path))):
+        if replaced := tuple(f"{path}[" for path in containers if not _is_same_dict(scan.nodes.get(path))):
             self._of_main = {path for path in self._of_main if not path.startswith(replaced)}
 
     def _changed_by_all(self, scan: Scan) -> list[str]:
@@ -208,7 +208,7 @@ class MainValues:
         """Leave out the large values that each step binds anew, as they are probably batches."""
         for path in self._last_changed & scan.changes.keys():
             change = scan.changes[path]
-            if change is not None and change.size > REBOUND_BYTES_MAX and _is_passing(scan.nodes.get(path), scan):
+            if change is not None and change.size > REBOUND_BYTES_MAX and _is_short_lived(scan.nodes.get(path), scan):
                 scan.nodes[path].forget()
                 scan.nodes[path].leave_out(scan)
 
@@ -335,12 +335,12 @@ def _may_be_callback(thing: Any) -> bool:
     return is_of_script(module_of(type(thing))) and not issubclass(type(thing), torch.nn.Module)
 
 
-def _has_kept_keys(node: Node | None) -> bool:
+def _is_same_dict(node: Node | None) -> bool:
     """Return whether a node's container is still the same dict, changed in place."""
     return node is not None and node.is_lasting and issubclass(node.kind, dict)
 
 
-def _is_passing(node: Node | None, scan: Scan) -> bool:
+def _is_short_lived(node: Node | None, scan: Scan) -> bool:
     """Return whether a node's object is short-lived: it doesn't last, and no container collects it."""
     return node is not None and not (node.is_lasting or node.parent.collects(scan))
 

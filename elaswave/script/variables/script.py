@@ -116,7 +116,7 @@ class Script:
             return dict(self._left_roots)
         return {} if self._is_off else roots_of_script() | {"job.steps(loader)": self.loader}
 
-    def _undone_roots(self) -> dict[str, Any]:
+    def _snapshot_roots(self) -> dict[str, Any]:
         """Return the roots of all that an undo covers: the script's variables, and objects that a framework holds."""
         return {} if self._is_off else self._roots() | self._held_by_framework
 
@@ -127,18 +127,20 @@ class Script:
     def _kept_ids(self) -> set[int]:
         """Return the ids of the objects whose contents new workers get with the state."""
         kept = self._kept
-        whole = [
-            thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
+        fully_saved = [
+            thing.values if isinstance(thing, KeptValues) else thing
+            for thing in kept.objects
+            if not _may_have_unsaved_values(thing)
         ]
         optimizers = [part for thing in kept.optimizers for part in (thing, getattr(thing, "state", thing))]
-        return {*map(id, (*kept.tree.tensors(), *kept.parameters(), *optimizers, *whole))}
+        return {*map(id, (*kept.tree.tensors(), *kept.parameters(), *optimizers, *fully_saved))}
 
     def small_values(self, read_max: int) -> Values:
         """Read the script's values quickly, with only a sample of each array above `read_max` bytes."""
         return self.changes.small_values(self._roots(), self._kept_ids(), read_max)
 
     def reachable_objects(self) -> Iterator[Reached]:
-        return objects_of_script(self._undone_roots(), self._kept_ids())
+        return objects_of_script(self._snapshot_roots(), self._kept_ids())
 
     def note_answer(self, is_main: bool) -> bool:
         """Note that the script has asked whether this is the main worker, and return the answer `is_main`."""
@@ -160,7 +162,7 @@ class Script:
         layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
         left_out = self._kept_ids() | {id(layer._parameters) for _, layer in layers}
         # Between two batches that a script gets one by one, a scheduler may set a rate, and that rate stays.
-        undo = Undo(self._undone_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
+        undo = Undo(self._snapshot_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
         if self.is_batchwise:
             undo.note_iterators()
         return undo
@@ -173,7 +175,7 @@ class Script:
 
     def watch_iterators(self) -> Callable[[], bool]:
         """Return a function that tells whether an iterator of the script has advanced since this call."""
-        held = Undo(self._undone_roots(), self._kept_ids(), copied_max=0).iterators()
+        held = Undo(self._snapshot_roots(), self._kept_ids(), copied_max=0).iterators()
         positions = [(iterator, position_of(iterator)) for _, iterator in held]
         return lambda: any(position_of(iterator) != position for iterator, position in positions)
 
@@ -195,9 +197,9 @@ class Script:
         """
         self.main_values.begin_step()
         self.changes.resumed_arrays.clear()
-        self._show_anew(row_size)
+        self._reset_seen_batches(row_size)
 
-    def _show_anew(self, row_size: int) -> None:
+    def _reset_seen_batches(self, row_size: int) -> None:
         """Forget which batches the script has seen in this pass, and let it see one of each `row_size` from here on."""
         self._row_size = row_size
         self.shown_rows.clear()
@@ -215,7 +217,7 @@ class Script:
         if self._before_pass is None:
             return
         self._before_batch = None
-        self._show_anew(row_size)
+        self._reset_seen_batches(row_size)
         if self.is_batchwise:
             self._before_iteration = self._before_pass
         else:
@@ -258,14 +260,14 @@ class Script:
         if self._before_batch is None:
             yield
             return
-        of_batch = [(part, before, part.read()) for part, before in self._before_batch.changed_parts()]
+        batch_changes = [(part, before, part.read()) for part, before in self._before_batch.changed_parts()]
         self._before_batch = None
         yield
-        of_batch = [(part, before, after) for part, before, after in of_batch if part.holds(after)]
-        for part, before, _ in of_batch:
+        batch_changes = [(part, before, after) for part, before, after in batch_changes if part.holds(after)]
+        for part, before, _ in batch_changes:
             part.write(before)
         self._before_batch = self.snapshot()
-        for part, _, after in of_batch:
+        for part, _, after in batch_changes:
             part.write(after)
 
     def carried_values(self) -> list[str]:
@@ -421,7 +423,7 @@ class Script:
             older_checkpoints.restore(stored, self._roots(), tells=tells)
 
 
-def _has_more(kept: Any) -> bool:
+def _may_have_unsaved_values(kept: Any) -> bool:
     """Return whether an object given to `job.keep` may hold values of the script that its saved state lacks."""
     is_filled = isinstance(kept, FILLED_BY_SCRIPTS) and not isinstance(kept, CONTAINERS)
     return is_filled or is_of_script(module_of(type(kept)))

@@ -55,16 +55,16 @@ def asking_place() -> CallSite:
     plain `for`.
     """
     LOOP_INSPECTION.check()
-    place = list[tuple[CodeType, int]]()
+    call_site = list[tuple[CodeType, int]]()
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if not is_of_product(module) and module != "contextlib":
-            place.append((frame.f_code, instruction_of(frame)))
+            call_site.append((frame.f_code, instruction_of(frame)))
             if not frame.f_code.co_flags & inspect.CO_GENERATOR:
                 break
         frame = frame.f_back
-    return tuple(place)
+    return tuple(call_site)
 
 
 def is_plain_for(place: CallSite) -> bool:

@@ -70,14 +70,14 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
     for path, value in by_path.items():
         thing = value.thing
         holder = value.holder
-        is_inside_library = holder is not None and holder.path in of_library and not _is_of_training(thing)
+        is_inside_library = holder is not None and holder.path in of_library and not _affects_training(thing)
         if is_inside_library or (has_framework and _module_name_of(thing).startswith(FRAMEWORKS)):
             of_library.add(path)
             continue
         is_in_loader = holder is not None and holder.path in of_library and issubclass(type(holder.thing), LOADING)
         if is_in_loader and first_paths.get(id(thing), path) != path:
             continue  # a framework makes a loader for each evaluation, of a data set that counts elsewhere
-        if is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
+        if is_named_in(OF_PROCESS, type(thing)) and not _affects_training(thing):
             of_library.add(path)
         kinds.add(type(thing))
         if holder is None:
@@ -92,7 +92,7 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
                 value.digest if issubclass(type(holder.thing), tuple) else "data"
             )  # an entry that can't be set
         elif id(thing) in present.left_out:
-            structure[path] = "kept", id(thing), _hooks_of(thing), _beside_state(thing, seen)
+            structure[path] = "kept", id(thing), _hooks_of(thing), _form_outside_state_dict(thing, seen)
         elif first_paths.get(id(thing), path) != path:
             structure[path] = "same as", first_paths[id(thing)]
         elif type(thing) in DATA_CONTAINERS and _is_data(thing, present.left_out):
@@ -137,7 +137,7 @@ def _module_name_of(thing: Any) -> str:
     return thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else module_of(type(thing))
 
 
-def _is_of_training(thing: Any) -> bool:
+def _affects_training(thing: Any) -> bool:
     """Return whether an object counts whichever library holds it: it is the script's, a torch module or a data set."""
     return is_of_script(_module_name_of(thing)) or issubclass(type(thing), (torch.nn.Module, Dataset))
 
@@ -252,7 +252,7 @@ def _modules_of(model: torch.nn.Module) -> int:
     return hash(tuple(forms))
 
 
-def _beside_state(kept: Any, seen: Seen) -> Any:
+def _form_outside_state_dict(kept: Any, seen: Seen) -> Any:
     """Return a comparable form of what a kept object holds beside its saved state, to notice changes of that.
 
     That is a tensor's attributes, an optimizer's parameters, or any other object's functions.

@@ -144,10 +144,10 @@ class Undo:
         self._inner = set[int]()  # ids of the copied objects of libraries, and of the objects in them
         seen = {*left_out}
         while roots:  # the objects of libraries come last, so that they take no room from the script's own
-            roots = self._plain_among(self._note_all(roots, seen))
+            roots = self._copyable_among(self._snapshot_reachable(roots, seen))
             seen.difference_update(map(id, roots.values()))
 
-    def _note_all(self, roots: Roots, seen: set[int]) -> list[Reached]:
+    def _snapshot_reachable(self, roots: Roots, seen: set[int]) -> list[Reached]:
         """Add all that `roots` lead to to the snapshot; return the objects of libraries at which the walk has stopped.
 
         `seen` has the ids to skip, and gets those of the visited objects.
@@ -186,24 +186,24 @@ class Undo:
         is_short = len(reached.entries or ()) <= LONG_CONTAINER
         return is_short and (belongs_to_script(reached.thing) or self._is_state(reached.thing))
 
-    def _plain_among(self, of_libraries: Iterable[Reached]) -> Roots:
+    def _copyable_among(self, of_libraries: Iterable[Reached]) -> Roots:
         """Return the objects of libraries that can be copied and put back ("plain"), as further roots of the snapshot.
 
         Of the others, an `Outline` is noted to tell later whether they have changed, unless they belong to the process.
         """
-        plain = dict[str, Any]()
+        copyable = dict[str, Any]()
         for reached in of_libraries:
             inner = dict[int, Any]()
             verdict = verdict_on(reached.thing, self._left_out, inner)
             if verdict is Verdict.PLAIN:
-                plain[reached.path] = reached.thing
+                copyable[reached.path] = reached.thing
                 self._library_objects.append(reached)
                 self._inner.update(inner)
             elif verdict is not Verdict.OF_PROCESS:
                 self._outlines.append((reached, Outline(reached.thing)))
-        return plain
+        return copyable
 
-    def _no_longer_plain(self, *verdicts: Verdict) -> list[str]:
+    def _no_longer_copyable(self, *verdicts: Verdict) -> list[str]:
         """Return the paths of the libraries' objects that the snapshot has copied, and that get these verdicts now.
 
         An object may have opened its file, for example.
@@ -227,11 +227,11 @@ class Undo:
 
     def put_back(self) -> list[str]:
         """Set the script's objects back to what they held at the snapshot, and return the paths that had changed."""
-        spared = tuple(f"{path}." for path in self._no_longer_plain(Verdict.OPAQUE, Verdict.OF_PROCESS))
-        candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(spared)]
-        changed = [path for reached in candidates for path in _put_back_parts(reached)]
+        skipped_prefixes = tuple(f"{path}." for path in self._no_longer_copyable(Verdict.OPAQUE, Verdict.OF_PROCESS))
+        candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(skipped_prefixes)]
+        changed = [path for reached in candidates for path in _restore_contents(reached)]
         for (path, thing, *_), before in self._copies:
-            if path.startswith(spared):
+            if path.startswith(skipped_prefixes):
                 continue
             if isinstance(thing, rng_resharding.GENERATOR_TYPES):
                 now = rng_resharding.state_text(thing)
@@ -278,7 +278,7 @@ class Undo:
     def changed_library_objects(self) -> list[str]:
         """Return the paths of the objects of libraries that have changed, and that `put_back` leaves as they are."""
         changed = [reached.path for reached, outline in self._outlines if outline.differs_from(reached.thing)]
-        return [*changed, *self._no_longer_plain(Verdict.OPAQUE)]
+        return [*changed, *self._no_longer_copyable(Verdict.OPAQUE)]
 
     def too_large(self) -> list[str]:
         """Return the paths of the changed tensors that were too large to copy, which `put_back` leaves as they are."""
@@ -328,9 +328,9 @@ def _changed_parts(before: Reached) -> Iterator[tuple[Part, Any]]:
             yield Part(objects.readable(path), thing), entries
     if has_other_entries or _differ(attributes, now.attributes):
         earlier, later = ({name: value for _, name, value in reached.parts()} for reached in (before, now))
-        for name, own_path in {name: own_path for own_path, name, _ in (*before.parts(), *now.parts())}.items():
+        for name, part_path in {name: part_path for part_path, name, _ in (*before.parts(), *now.parts())}.items():
             if earlier.get(name, ABSENT) is not later.get(name, ABSENT):
-                yield Part(objects.readable(own_path), thing, name), earlier.get(name, ABSENT)
+                yield Part(objects.readable(part_path), thing, name), earlier.get(name, ABSENT)
 
 
 def _are_equal(now: Any, before: Any) -> bool:
@@ -375,7 +375,7 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
     return [path for path, _, value in reached.parts() if _is_other_value(value, values.get(path, value))]
 
 
-def _put_back_parts(reached: Reached) -> list[str]:
+def _restore_contents(reached: Reached) -> list[str]:
     """Set an object's entries and attributes to the noted ones, and return the paths that had changed."""
     changed = list[str]()
     thing = reached.thing

@@ -121,10 +121,10 @@ class Values:
     def _add(self, reached: Reached) -> None:
         """Store the digest of an object that the walk has reached, and add its parts, unless it counts as one value."""
         value = self.by_path.setdefault(reached.path, Value(reached.thing, None, ""))
-        whole = self._digest_of_whole(reached)
-        if whole is not None:
+        leaf_digest = self._digest_of_leaf(reached)
+        if leaf_digest is not None:
             self._whole.add(id(reached.thing))
-            value.digest = whole
+            value.digest = leaf_digest
             return
         value.digest = short_digest(_shape_of(reached)) if value.holder else UNKNOWN
         for count, (path, name, part) in enumerate(reached.parts()):
@@ -132,7 +132,7 @@ class Values:
                 break
             self.by_path[path] = Value(part, reached, name, short_digest(repr(part)) if is_immutable(part) else UNKNOWN)
 
-    def _digest_of_whole(self, reached: Reached) -> int | None:
+    def _digest_of_leaf(self, reached: Reached) -> int | None:
         """Return the digest of an object that counts as one value, such as a tensor; None for other objects."""
         thing = reached.thing
         if reached.path.endswith(HOOK_OPTIONS):

@@ -308,24 +308,24 @@ class Holder(Node):
 
     def _compare_entries(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
         """Report the container's changed entries, and check the nodes of the objects in it."""
-        known = len(self.values)
+        old_length = len(self.values)
         if self._has_only_grown(thing):
-            values = list.__getitem__(thing, slice(known, None))
+            values = list.__getitem__(thing, slice(old_length, None))
             if values:
                 self._change_entries(
-                    thing, known, [*range(known, known + len(values))], [], values, scan, is_first=False
+                    thing, old_length, [*range(old_length, old_length + len(values))], [], values, scan, is_first=False
                 )
             if self.children:
                 self._visit_entries(thing, values, scan)
             return
-        start = self._first_compared(thing, scan) if known > self.short_max and scan.is_limited else 0
+        start = self._first_compared(thing, scan) if old_length > self.short_max and scan.is_limited else 0
         keys, values = _entries_from(self.base, thing, start)
-        changed = self._differing(start, keys, values) if known else [*range(len(values))]
+        changed = self._differing(start, keys, values) if old_length else [*range(len(values))]
         if start and changed and changed[0] == start:  # others may have moved, too
             start = 0
             keys, values = _entries_from(self.base, thing, start)
             changed = self._differing(start, keys, values)
-        if changed or start + len(values) != known or is_first:
+        if changed or start + len(values) != old_length or is_first:
             self._change_entries(thing, start, changed, keys, values, scan, is_first=is_first)
         if self.children:
             self._visit_entries(thing, values, scan)
@@ -354,11 +354,11 @@ class Holder(Node):
         `keys` and `values` are the container's from position `start` on. `is_first`: it is scanned for the first time.
         """
         if not is_first:
-            known = len(self.values)
+            old_length = len(self.values)
             length = start + len(values)
             self.is_lasting = True
-            self.has_grown |= length > known
-            if self._is_rewritten_too_often(changed, known, length, scan):
+            self.has_grown |= length > old_length
+            if self._is_rewritten_too_often(changed, old_length, length, scan):
                 self.give_up(scan)
                 return
         self._set_entries(start, changed, keys, values, scan, is_first=is_first)
@@ -374,18 +374,18 @@ class Holder(Node):
 
         Of a very long one, that is only the end, unless a moving window over the rest shows a change.
         """
-        known = min(len(self.values), self.base.__len__(thing))
-        if known <= self._compared_max:
+        common_length = min(len(self.values), self.base.__len__(thing))
+        if common_length <= self._compared_max:
             return 0
-        start = scan.number * WINDOW % known
-        window = slice(start, min(start + WINDOW, known))
+        start = scan.number * WINDOW % common_length
+        window = slice(start, min(start + WINDOW, common_length))
         if self.base is dict:
             keys = self.keys[window]
             entries = map(dict.get, repeat(thing), keys) if object not in map(type, keys) else None
         else:
             entries = self.base.__getitem__(thing, window) if self.base is not deque else None
         is_same = entries is None or [*map(id, entries)] == self.value_identities[window].tolist()
-        return known - END if is_same else 0
+        return common_length - END if is_same else 0
 
     @property
     def _compared_max(self) -> int:
@@ -399,9 +399,11 @@ class Holder(Node):
         """Return the positions from `start` on that are new, or have another key or value."""
         positions = range(start, start + len(values))
         changed: list[int] = []
-        for entries, known in (values, self.value_identities), (keys, self.key_identities):
-            if entries and (now := [*map(id, entries)])[: len(known) - start] != (before := known[start:].tolist()):
-                changed += compress(positions, map(ne, now, before))
+        for entries, old_ids in (values, self.value_identities), (keys, self.key_identities):
+            if entries and (new_ids := [*map(id, entries)])[: len(old_ids) - start] != (
+                old_ids_from_start := old_ids[start:].tolist()
+            ):
+                changed += compress(positions, map(ne, new_ids, old_ids_from_start))
         if self.value_kinds and [*map(type, values)] != self.value_kinds:
             changed += compress(positions, map(ne, map(type, values), self.value_kinds))
         if changed:
@@ -409,9 +411,9 @@ class Holder(Node):
         changed += positions[len(self.values) - start :]
         return changed
 
-    def _is_rewritten_too_often(self, changed: list[int], known: int, length: int, scan: Scan) -> bool:
+    def _is_rewritten_too_often(self, changed: list[int], old_length: int, length: int, scan: Scan) -> bool:
         """Return whether the container changes so much before its end that following it would slow each step."""
-        if not changed or changed[0] >= known - END or length <= self.short_max or not scan.is_limited:
+        if not changed or changed[0] >= old_length - END or length <= self.short_max or not scan.is_limited:
             return False
         self.is_rewritten = True
         if len(changed) <= WORK_MAX and length <= REWRITTEN_COMPARED_MAX and len(self.children) <= OBJECTS_MAX:

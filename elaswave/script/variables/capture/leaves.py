@@ -361,8 +361,8 @@ class Members(Node):
             (self.give_up if self.is_lasting else self.leave_out)(scan)
             return
         members = set(thing)
-        known = self.members if self.is_recorded and self.members <= members else set()
-        added = [*members - known]
+        reported = self.members if self.is_recorded and self.members <= members else set()
+        added = [*members - reported]
         if not all(map(is_immutable, added)) or any(map(scan.is_id, added)):
             self.is_given_up = True
             scan.set(self.path, None)
@@ -371,5 +371,5 @@ class Members(Node):
         self.members = members
         self.is_recorded = True
         head = json.dumps(["set", *name_of_class(self.kind), None])
-        entries = dict(enumerate(texts_of(added), len(known)))
+        entries = dict(enumerate(texts_of(added), len(reported)))
         self.report(scan, Change(self.address, self.is_lasting, head, len(members), entries))

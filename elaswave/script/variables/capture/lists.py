@@ -16,11 +16,11 @@ _memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 def _has_ids_in_memory(entries: list[Any], ids: "array[int]") -> bool:
     """Return whether a list begins with the objects of these ids, by comparing its memory with them."""
     count = len(ids)
-    known = ids.buffer_info()[0]
+    ids_address = ids.buffer_info()[0]
     length = ctypes.c_ssize_t.from_address(id(entries) + _LENGTH_OFFSET)
     start = ctypes.c_void_p.from_address(id(entries) + _ENTRIES_OFFSET)
     # Both fields are read only here, with no call in between: at a call, another thread could shorten the list.
-    return length.value >= count and _memcmp(start, known, count * ID_BYTES) == 0
+    return length.value >= count and _memcmp(start, ids_address, count * ID_BYTES) == 0
 
 
 def _has_ids(entries: list[Any], ids: "array[int]") -> bool:

@@ -63,24 +63,24 @@ class QuietBranch:
             holder.branch = None
             if holder.base is None:
                 steps = [(index, name) for index, name in enumerate(holder.names) if name not in holder.simple_values]
-                own_mask, own_identities, kinds = holder.mask, holder.identities, holder.kinds
+                holder_mask, holder_identities, kinds = holder.mask, holder.identities, holder.kinds
             else:
                 steps = [(index, index) for index, value in enumerate(holder.values) if value is MISSING]
-                own_mask, own_identities, kinds = (
+                holder_mask, holder_identities, kinds = (
                     [True] * len(holder.values),
                     holder.value_identities,
                     holder.value_kinds,
                 )
             parts += [(len(identities) + index, kinds[index], holder.children.get(step)) for index, step in steps]
-            lengths.append(len(own_mask))
-            mask += own_mask
-            identities += own_identities
+            lengths.append(len(holder_mask))
+            mask += holder_mask
+            identities += holder_identities
         for holder in holders:
             mask += [True] * len(holder.key_identities)
             identities += holder.key_identities
-        parts.sort(key=lambda part: _rank_of(part[2]))
-        nodes = [node for _, _, node in parts if _rank_of(node) < UNWATCHED]
-        next_holders = [node for node in nodes if _rank_of(node) < OTHER]
+        parts.sort(key=lambda part: _sort_group_of(part[2]))
+        nodes = [node for _, _, node in parts if _sort_group_of(node) < UNWATCHED]
+        next_holders = [node for node in nodes if _sort_group_of(node) < OTHER]
         others = nodes[len(next_holders) :]
         self._arrays += filter(_is_quiet_array, others)
         num_objects = sum(holder.base is None for holder in holders)
@@ -120,13 +120,13 @@ class QuietBranch:
                 return False
             others += zip(nodes, things[num_holders:], strict=False)
             del things[num_holders:]
-        if not all(node.watches(thing) for node, thing in others) or (self._arrays and self._has_other_arrays(scan)):
+        if not all(node.watches(thing) for node, thing in others) or (self._arrays and self._has_changed_tensors(scan)):
             return False
         for node, thing in others:
             node.check(thing, scan)
         return True
 
-    def _has_other_arrays(self, scan: Scan) -> bool:
+    def _has_changed_tensors(self, scan: Scan) -> bool:
         """Return whether a tensor of the branch was freed or has changed, by all versions and the bytes of a few.
 
         A tensor that is still alive is the object at its id, so weak references suffice.
@@ -151,7 +151,7 @@ def _is_quiet_array(node: Any) -> bool:
     return type(node) is Array and node.version is not None and not (node.hides_changes or node.is_given_up)
 
 
-def _rank_of(node: Any) -> int:
+def _sort_group_of(node: Any) -> int:
     """Return the group by which a node is sorted within its `Level`, from `OBJECT` to `UNWATCHED`."""
     if node is None or type(node) is Alias:
         return UNWATCHED

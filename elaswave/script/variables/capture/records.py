@@ -276,8 +276,10 @@ class Record:
 
     def growth_by(self, change: Change) -> int:
         """Return by how many bytes a change would enlarge the record."""
-        known = self.entries
-        replaced = known[change.length :] + [known[position] for position in change.entries if position < len(known)]
+        old_entries = self.entries
+        replaced = old_entries[change.length :] + [
+            old_entries[position] for position in change.entries if position < len(old_entries)
+        ]
         return change.size - (self.size - self.entries_bytes) - sum(map(len, replaced)) - len(replaced)
 
     def apply(self, change: Change) -> None:
@@ -333,12 +335,12 @@ class RankValues:
         Returns the paths that the message sets or removes.
         """
         try:
-            is_whole, left_out, changes = _parse(data, self.records)
+            replaces_all, left_out, changes = _parse(data, self.records)
         except (ValueError, TypeError, RecursionError) as error:
             raise ProtocolError(f"a member sent variables that can't be read: {error}") from None
-        if not is_whole and self.size > 2 * TOTAL_BYTES_MAX:
+        if not replaces_all and self.size > 2 * TOTAL_BYTES_MAX:
             raise ProtocolError(f"a member sent variables of more than {self.size} bytes in all")
-        if is_whole:
+        if replaces_all:
             self.records = {}
             self.size = 0
         self.update(changes, left_out)
@@ -373,8 +375,10 @@ class RankValues:
     def differing(self, other: "RankValues", paths: Iterable[str] | None = None) -> set[str]:
         """Return the paths that have another value in `other`, or that only one of the two has."""
         paths = self.records.keys() | other.records.keys() if paths is None else paths
-        own, others = self.records, other.records
-        return {path for path in paths if not own.get(path, NO_RECORD).has_value_of(others.get(path, NO_RECORD))}
+        records, other_records = self.records, other.records
+        return {
+            path for path in paths if not records.get(path, NO_RECORD).has_value_of(other_records.get(path, NO_RECORD))
+        }
 
 
 def values_of(*messages: bytes) -> RankValues:

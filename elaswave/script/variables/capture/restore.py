@@ -139,7 +139,7 @@ class Restoration:
         if not objects.attributes_of(new).keys() >= {*self._attribute_names[address]}:
             self._done.discard(path)
             return present
-        if _has_same_parts(new, present) and self._is_free(present, record):
+        if _has_same_parts(new, present) and self._can_overwrite(present, record):
             self._claimed.add(id(present))
             return present
         return new
@@ -173,7 +173,7 @@ class Restoration:
             if (target := self._target(_address(details[0]))) is MISSING:
                 raise NotRestorableError
             return target
-        is_reusable = record.is_lasting and self._is_free(present, record)
+        is_reusable = record.is_lasting and self._can_overwrite(present, record)
         is_same_class = [*name_of_class(type(present))] == details[:2]
         match kind:
             case "array":
@@ -195,7 +195,7 @@ class Restoration:
         self._claimed.add(id(thing))
         return thing
 
-    def _is_free(self, present: Any, record: Record) -> bool:
+    def _can_overwrite(self, present: Any, record: Record) -> bool:
         """Return whether writing into an object changes nothing that belongs to another path, or to a data set."""
         if id(present) in self._claimed or self._watch.is_kept(present):
             return False
@@ -215,7 +215,9 @@ class Restoration:
             return _new_object(_class(*details))
         attributes = objects.attributes_of(present)
         is_data = all(map(self._is_copied, attributes.values()))
-        if self._is_free(present, record) and (record.is_lasting or not is_data or isinstance(present, nn.Module)):
+        if self._can_overwrite(present, record) and (
+            record.is_lasting or not is_data or isinstance(present, nn.Module)
+        ):
             return present
         thing = _new_object(type(present))  # the present one may be a sample of a data set
         for name, part in attributes.items() if not isinstance(present, nn.Module) else ():

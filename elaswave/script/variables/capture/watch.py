@@ -99,7 +99,7 @@ class Watch:
                 node.is_lasting = True
                 self._roots[name] = self.owners[id(root)] = node
                 node.begin(root, scan)
-        self._adopt_new_parts(scan)
+        self._create_new_nodes(scan)
         self._root_things = {}
         scan.root_variables.clear()
         return scan
@@ -107,7 +107,7 @@ class Watch:
     def owner_of(self, thing: Any, scan: Scan) -> Node | None:
         """Return the node of the first path to an object, if that path still leads to it. For use during a scan."""
         owner = self.owners.get(id(thing))
-        return owner if owner is not None and self._thing_of(owner, scan) is thing else None
+        return owner if owner is not None and self._object_of_node(owner, scan) is thing else None
 
     def known_node(self, thing: Any) -> Node | None:
         """Return the node of the first path to an object, or None. For use right after a scan."""
@@ -166,19 +166,19 @@ class Watch:
                         paths.add(node.reported.setdefault(name, path))
         return paths
 
-    def _thing_of(self, node: Node, scan: Scan) -> Any:
+    def _object_of_node(self, node: Node, scan: Scan) -> Any:
         """Return a node's object, found by following its path during a scan; `MISSING` if another one is there."""
         if node.parent is None:
             thing = self._root_things.get(node.path, MISSING) if self._roots.get(node.path) is node else MISSING
         elif (variables := scan.root_variables.get(node.parent)) is not None and type(node.step) is str:
             thing = variables.get(node.step, MISSING)
-        elif (holder := self._thing_of(node.parent, scan)) is not MISSING:
+        elif (holder := self._object_of_node(node.parent, scan)) is not MISSING:
             thing = node.parent.part_of(holder, node.step)
         else:
             return MISSING
         return thing if node.watches(thing) else MISSING
 
-    def _adopt_new_parts(self, scan: Scan) -> None:
+    def _create_new_nodes(self, scan: Scan) -> None:
         """Give nodes to the scan's new objects, after all known paths are checked, so that an object keeps its path.
 
         Tensors come late, as some are views of kept ones. Objects of libraries come last, so that what the script
@@ -212,7 +212,7 @@ class Watch:
         holder = alias.parent
         if holder is None:
             return
-        thing = self._thing_of(alias, scan)
+        thing = self._object_of_node(alias, scan)
         holder.drop_part(alias.step, scan)
         holder.wake()
         scan.released[alias.path] = alias.address
@@ -277,7 +277,7 @@ class Watch:
         With `is_named` it becomes `Uncopied`, whose changes are named; otherwise its changes are ignored.
         """
         holder = node.parent
-        thing = self._thing_of(node, scan)
+        thing = self._object_of_node(node, scan)
         holder.drop_part(node.step, scan)
         holder.wake()
         place = TreePosition(holder, node.step, node.path, node.address)
@@ -317,17 +317,17 @@ class Watch:
 
 def _outermost(roots: Iterable[Node], is_wanted: Callable[[Node], bool]) -> list[Node]:
     """Return the wanted nodes that lie below no other wanted one, without those that are given up."""
-    found: list[Node] = []
+    matches: list[Node] = []
     nodes = deque(roots)
     while nodes:
         node = nodes.popleft()
         if node.is_given_up:
             continue
         if is_wanted(node):
-            found.append(node)
+            matches.append(node)
         elif isinstance(node, Holder):
             nodes += node.children.values()
-    return found
+    return matches
 
 
 def _is_made_by_library(node: Node) -> bool:
