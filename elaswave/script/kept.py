@@ -121,7 +121,10 @@ class Kept:
         self._changed_setup: set[SetupKey] = set()
 
     def add(self, kept_object: Any) -> bool:
-        """Keep an object, and return False if it was kept already."""
+        """Register an object whose state is checkpointed and sent to new workers; return False if it was already.
+
+        An object without a `state_dict` gets a wrapper that has one.
+        """
         if any(kept is kept_object for kept in self.given):
             return False
         stateful = KeptValues(kept_object) if isinstance(kept_object, dict) else kept_object
@@ -143,7 +146,10 @@ class Kept:
         return True
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
-        """Refuse an optimizer that trains a kept model and isn't kept itself: new workers would lack its state."""
+        """Refuse an optimizer that trains a model given to `job.keep`, but was not given to it itself.
+
+        New workers would lack that optimizer's state.
+        """
         if id(optimizer) in self._checked_optimizers:
             return
         # a wrapper's state includes its optimizer's; a scheduler's does not
@@ -220,11 +226,14 @@ class Kept:
                 raise UnloadableState("model", type(kept_object).__name__, UNLOADABLE.format(complaint)) from error
 
     def vouch_for(self, kept_object: Any) -> None:
-        """Let `check_storable` leave out an object."""
+        """Mark an object's state as serializable, so that `check_storable` skips it."""
         self._checked_values[id(kept_object)] = kept_object
 
     def check_storable(self) -> None:
-        """Check that all states can be sent to new workers; of dicts, only values that are new."""
+        """Check that the state of each registered object can be serialized for new workers.
+
+        An object is checked only once; in a dict, each new value is checked.
+        """
         for kept_object in self.objects:
             if isinstance(kept_object, KeptValues):
                 for key, value in kept_object.values.items():
@@ -354,7 +363,7 @@ class Kept:
     def begin_loop(self) -> None:
         """Record at a loop's start which parameters are trained, how optimizers group them, and the buffers.
 
-        What the code of the steps changes in this setup (see `SETUP_KINDS`) belongs to the state.
+        `state_dict()` lacks this setup, so what the steps change in it is saved separately, by `extra_state`.
         """
         setup = self._setup(self.named_parameters())
         wide_dtypes = (torch.float64, torch.complex128)
@@ -418,7 +427,10 @@ class Kept:
 
     @torch.no_grad()
     def load_extra_state(self, state: Mapping[str, Any] | None) -> None:
-        """Load what `extra_state` has returned. Call this before `load`, as the objects' states may refer to it."""
+        """Restore what no `state_dict` contains: optimizer groups, `requires_grad`, buffers, model-less parameters.
+
+        `state` is a result of `extra_state`. Call this before `load`, as the objects' states may refer to it.
+        """
         if state is None:
             return
         named = self.named_parameters()
@@ -499,7 +511,7 @@ def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None
 
 
 def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
-    """Raise NotElastic for a model whose batches a worker can't compute by itself, and name the offending part.
+    """Raise NotElastic for a model that is wrapped in DDP or FSDP1, or has lazy or already sharded parameters.
 
     `takes_sharded`: the engine accepts sharded parameters.
     """

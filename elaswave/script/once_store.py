@@ -38,9 +38,9 @@ class Span(NamedTuple):
     last: int
 
     def is_over(self, step: int) -> bool:
-        """Return whether the span's results can be dropped in this step.
+        """Return whether the results that are stored for this range of steps can be deleted in `step`.
 
-        The step before may still be offered again. A span in the future is left over from a run that has crashed.
+        The step before may still be repeated. A range in the future is left over from a run that has crashed.
         """
         return self.last < step - 1 or self.first > step
 
@@ -88,7 +88,7 @@ def _read(path: Path) -> bytes:
 
 
 class OnceStore:
-    """One worker's access to the kept results; without a run folder they stay in its memory."""
+    """One worker's access to the stored results; without a run folder they stay in its memory."""
 
     def __init__(self, run_folder: Path | None) -> None:
         self._folder = run_folder and run_folder / FOLDER
@@ -98,7 +98,7 @@ class OnceStore:
     def get(
         self, name: str, span: Span, step: int, work: Callable[[], Any], device: torch.device, saved: Path | None = None
     ) -> Any:
-        """Return the result that is kept under a name, or else call `work` and keep its result.
+        """Return the result that is stored under a name, or else call `work` and store its result for all workers.
 
         It is a new copy in both cases: the first computation must not get other strides or types than later ones.
 
@@ -154,14 +154,14 @@ class OnceStore:
         return True
 
     def _spans(self) -> dict[Span, Path]:
-        """Return the folders of kept results that exist on disk, by the range of steps that needs them."""
+        """Return the folders of stored results that exist on disk, by the range of steps that needs them."""
         if self._folder is None or not self._folder.is_dir():
             return {}
         matches = [SPAN_NAME.fullmatch(name) for name in os.listdir(self._folder)]
         return {Span(int(match[1]), int(match[2])): self._folder / match[0] for match in matches if match}
 
     def _remove_spans(self, step: int) -> None:
-        """Delete the folders of spans that are over. The worker that creates a span's folder does this for all."""
+        """Delete the folders of stored results that no step needs any more. One worker does this for all."""
         for span, folder in self._spans().items():
             if span.is_over(step):
                 shutil.rmtree(folder, ignore_errors=True)

@@ -33,7 +33,10 @@ def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
     """
 
     def run_trial(*, loud: bool) -> tuple[list[Any], str]:
-        """Run a trial, and return its first parameter and shared values. `loud`: all others get huge gradients."""
+        """Step a copy of the optimizer on small parameters; return the first one and the optimizer's shared values.
+
+        With `loud`, all other parameters get huge gradients, which must not change the result.
+        """
         random = torch.Generator().manual_seed(0)
         sizes = [
             [6] * max((parameter.dim() for parameter in group["params"]), default=1) for group in optimizer.param_groups
@@ -63,7 +66,7 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
 
     If so, each worker can step its local shard by itself.
 
-    This is tested on small parameters. Kernels may round the elements behind their last whole vector differently, in
+    This is tested on small parameters. Kernels may round the elements after their last full SIMD vector differently, in
     few of them. So many elements are stepped both within one tensor, and in rows that are shorter than a vector,
     beside a row with huge gradients.
     """
@@ -153,7 +156,7 @@ def _describe(error: Exception) -> str:
 def step_apart(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: nn.Parameter, state: dict[str, Any]
 ) -> dict[str, Any]:
-    """Run one optimizer step on a parameter that isn't the optimizer's own, and return its new state.
+    """Run one step of a copy of the optimizer on a foreign parameter, and return that parameter's new state.
 
     The step has the options of `group`, and begins with `state`. The optimizer isn't changed. This shows what state a
     parameter would get.

@@ -60,7 +60,7 @@ class StoredRun:
     def fits(self, batches: int, *, drop_last: bool) -> bool:
         """Return whether the stored run agrees with a loader of this many batches, as a test of a guessed step size.
 
-        With `drop_last`, some releases have also dropped an incomplete round.
+        With `drop_last`, some releases have also dropped the last batches that didn't give each rank one.
         """
         counts = (batches, batches - batches % self.workers) if drop_last else (batches,)
         return any(self._fits_epoch(self._limited(count)) for count in counts)

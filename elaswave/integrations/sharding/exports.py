@@ -1,4 +1,4 @@
-"""`save_pretrained` and `merge_and_unload` of a sharded model, which scripts call as if it were whole.
+"""`save_pretrained` and `merge_and_unload` of a sharded model, which scripts call as if it were unsharded.
 
 The last bit of the weights from `merge_and_unload` may depend on the number of workers.
 """
@@ -81,7 +81,7 @@ def has_adapters(model: Any) -> bool:
 def saved_parameters(model: Any) -> list[nn.Parameter]:
     """Return the parameters that a model's `save_pretrained` may read.
 
-    With adapters, PEFT selects those of all adapters, among stand-ins without memory.
+    With adapters, PEFT selects those of all adapters, among placeholders without memory.
     """
     if not has_adapters(model):
         return [*model.parameters()]
@@ -148,7 +148,7 @@ def _check_all_call(job: Job, method: str) -> None:
 
 
 def _reshard(job: Job) -> None:
-    """Put the shards back into the modules, which may have gathered copies in their place after an evaluation."""
+    """Restore the shards in the modules, which may have gathered copies in their place after an evaluation."""
     cast(RegisteredObjects, loop_of(job).kept).reshard()
 
 

@@ -75,6 +75,7 @@ def without_plugin() -> Iterator[None]:
 
 
 def _plugin_for(sharding: Sharding) -> Any:
+    """Return Accelerate's FSDP2 plugin with the options of `sharding`, for scripts that read it."""
     plugin = FullyShardedDataParallelPlugin(
         fsdp_version=2,
         reshard_after_forward=sharding.reshard_after_forward,

@@ -59,7 +59,7 @@ class Sharding:
         bf16: compute in bfloat16, with trained weights in float32.
         block_classes: the class names of the blocks to shard; by default those that the model declares.
         min_parameters: the least number of parameters in a block, with `Wrapping.BY_SIZE`.
-        ignored_modules: a regular expression for names of modules that stay whole.
+        ignored_modules: a regular expression for names of modules that stay unsharded.
         offload_activations: what activation checkpointing keeps is in host memory.
         efficient_loading: no process is to hold the whole model: `cpu_ram_efficient_loading`, or ZeRO-3's `zero.Init`.
         sharded_checkpoints: each worker is to write its own shard.

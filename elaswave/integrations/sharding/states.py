@@ -1,4 +1,4 @@
-"""Save and load the states of sharded models and their optimizers in a framework's own files: whole, or by shard."""
+"""Save and load the states of sharded models and their optimizers in a framework's own files: unsharded or by shard."""
 
 from collections.abc import Callable, Mapping
 from functools import partial

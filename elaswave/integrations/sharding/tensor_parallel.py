@@ -59,7 +59,7 @@ def serve_meshes() -> None:
 
 
 def _meshes_of_job(plain_meshes: Callable[[Any], Any], config: Any) -> Any:
-    """Return the device and the meshes on which transformers loads a tensor-parallel model.
+    """Replace transformers' `initialize_distributed_mesh`: return the device, and meshes of the elastic job's ranks.
 
     This joins the job, as the model is sharded while it is loaded.
     """

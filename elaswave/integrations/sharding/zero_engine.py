@@ -62,6 +62,7 @@ class ZeroEngine:
     """
 
     def __init__(self, model: nn.Module, job: Job, zero: ZeroConfig, *, bf16: bool) -> None:
+        """Imitate DeepSpeed's engine for a sharded model, and add DeepSpeed's attributes to it and its parameters."""
         self._model: Callable[[], Any] = weakref.ref(model)
         self._job: Callable[[], Any] = weakref.ref(job)
         self._zero = zero

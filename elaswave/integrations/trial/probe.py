@@ -163,7 +163,7 @@ class Probe:
 
     @cached_property
     def _shuffles(self) -> bool:
-        """Whether the script has a sampler that shuffles, which excuses updates that differ between two runs."""
+        """Whether the script has a sampler that shuffles, which may explain updates that differ between two runs."""
         data = self._torch.utils.data
         random_samplers = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
         samplers = live_instances(data.Sampler)
@@ -171,9 +171,9 @@ class Probe:
 
 
 def _untested_sources_in_use() -> list[str]:
-    """Return the untested sources of the patches whose classes have instances.
+    """List the framework methods that elaswave rewrites, whose installed source is not one that it was tested with.
 
-    A trial says nothing about a framework that the script has only imported.
+    Only classes with live instances count: a trial says nothing about a framework that the script has only imported.
     """
     sources = []
     for patch in [patch for patch in in_use.values() if patch.untested_sources()]:

@@ -322,7 +322,7 @@ def _describe_as(plain: type, elastic: type) -> None:
 
 
 def _joint_signature(plain: Any, elastic: Any) -> inspect.Signature:
-    """Return a signature with the framework's parameters, and behind them those that the elastic method adds."""
+    """Return a signature with the framework's parameters, and after them those that the elastic method adds."""
     parameters = {**inspect.signature(plain).parameters}
     kinds = {parameter.kind for parameter in parameters.values()} - {inspect.Parameter.KEYWORD_ONLY}
     for name, parameter in inspect.signature(elastic).parameters.items():

@@ -128,6 +128,10 @@ class Batches:
         stream_as_rank: AsRank = nullcontext,
         is_of_rank: bool = False,
     ) -> None:
+        """Give access by number to the batches of a script's DataLoader; see the class for the arguments.
+
+        Raises NotElastic for a loader whose batches can't be distributed among the workers.
+        """
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
             remedy = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
@@ -165,7 +169,7 @@ class Batches:
             raise no_batches_error(loader.dataset)
 
     def _open_stream(self) -> Any:
-        """Return the reader for iterable data: one that reads in lanes if possible, or else one that reads all."""
+        """Return the reader for iterable data: one that reads only this worker's shards if possible, or else all."""
         loader = self.loader
         if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
             return loader.dataset
@@ -293,6 +297,7 @@ class Batches:
             Order.drawn(self.loader, self._seed, epoch).get(0)
 
     def get(self, position: BatchPosition) -> Any:
+        """Return the batch at an (epoch, number) position, and prefetch those that this worker needs next."""
         if self.stream:
             with self._stream_as_rank(0):
                 return self.stream.get(position)
@@ -336,10 +341,11 @@ class Batches:
         return self._order.stored()
 
     def resume(self, state: Mapping[str, Any]) -> None:
-        """Resume from a saved state.
+        """Restore the epoch's sample order, or a stream's read positions (`bookmarks`), from a checkpoint's state.
 
-        A run keeps the way in which it reads a stream: the bookmarks of lanes are a mapping, and others a list. States
-        without `stream` are of iterable data that every worker read whole; with None, it has no bookmarks.
+        A resumed run reads a stream in the same way as before. Bookmarks are a mapping if it was read by groups of
+        shards (lanes), and otherwise a list. A state without `stream` is of data that every worker read entirely; with
+        None, it has no bookmarks.
         """
         self._has_stored_order = bool(state.get("order"))
         self._order = Order.from_stored(state["order"]) if self._has_stored_order else None
@@ -360,6 +366,7 @@ class Batches:
             self.stream.resume(bookmarks)
 
     def _order_of(self, epoch: int) -> Order:
+        """Return the sample order of an epoch, drawing it from the sampler unless it is the cached one."""
         if self._order is None or self._order.epoch != epoch:
             reordered = self._reordered(epoch)
             self._has_stored_order = False
@@ -386,7 +393,7 @@ class Batches:
     def _needs_new_processes(self, position: BatchPosition) -> bool:
         """Return whether the loader's processes must be started anew at a position.
 
-        Persistent ones must only in a new epoch, if the script has perhaps changed what they have a copy of.
+        With `persistent_workers`, that is only in a new epoch, if the data set or `collate_fn` may have changed.
         """
         loader = self.loader
         is_new_epoch = position[0] != self._loaded_epoch

@@ -57,7 +57,7 @@ class OwnGenerators:
         self.keys: dict[Any, int] = {}
 
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
-        """Find and keep the generators that can be reached from these objects, and return whether any is new."""
+        """Search `roots` for random generators, give each a seed key by its path, and return whether any is new."""
         GENERATOR_SEARCH.check()
         left_out = {*GLOBAL_GENERATORS, *seeded_otherwise}
         known_keys = self.keys

@@ -78,6 +78,7 @@ class InterleavedLoader:
         self._is_resumed = True
 
     def __iter__(self) -> Iterator[Any]:
+        """Begin a pass over the stream, or resume the one that `load_state_dict` has set."""
         if not self._is_resumed:
             self._snapshot = Snapshot()
             self._batches_given = 0
@@ -88,9 +89,9 @@ class InterleavedLoader:
         return self._read(undivided_stream.epoch if len(self._streams) > 1 else self.passes, self._snapshot)
 
     def _read(self, epoch: int, start: Snapshot) -> Iterator[Any]:
-        """Yield the batches of a pass that were not given yet, from each process in turn, reading on from `start`.
+        """Yield a pass's remaining batches round-robin from the loader processes, reading on from the state `start`.
 
-        After each round in which all processes tell their states, these become the snapshot to resume from.
+        Whenever all processes return their read positions in the same cycle, these become the snapshot to resume from.
         """
         reader = ProcessReader(self._loader, self._seed, self._streams, self._as_rank)
         reader.bookmarks = {str(index): [[epoch, *state]] for index, state in enumerate(start.lanes)}
@@ -111,7 +112,10 @@ class InterleavedLoader:
                     self._snapshot = Snapshot(rounds, batches_read, states)
 
     def _read_round(self, prefetcher: Prefetcher, epoch: int, number: int) -> Iterable[tuple[int, Any]]:
-        """Return each lane's index and result in a round: the first process's for all ranks, then the next one's."""
+        """Fetch one batch from each reader, that is each rank's loader process, and return them with their indices.
+
+        The first process's batches for all ranks come first, then those of the next process.
+        """
         first = number * self._num_lanes
         results = ((index, prefetcher.get((epoch, first + index))) for index in range(self._num_lanes))
         return results if len(self._streams) == 1 else sorted(results, key=lambda pair: pair[0] % self._num_processes)

@@ -113,7 +113,7 @@ class Order:
         return cls(epoch, batches, [batches[0], batches[len(batches) - 1]] if len(batches) else None)
 
     def stored(self) -> list[Any] | None:
-        """Return the order as tensors and plain values; None if it is drawn again in place of being stored."""
+        """Return the epoch's sample indices for a checkpoint; None if they can be recomputed from the seed."""
         batches = self._batches
         if not isinstance(batches, PackedBatches):
             return None
@@ -149,6 +149,7 @@ class LongOrder(Order):
         return None
 
     def size(self, needed: range) -> int:
+        """Return the epoch's number of batches if its end has been read, or else an estimate beyond `needed`."""
         self._read_up_to(needed.stop, forget_before=needed.start)
         if self._reader.has_ended:
             return self._start + len(self._window)
@@ -156,6 +157,7 @@ class LongOrder(Order):
         return max(self._reader.length or ENDLESS * max(1, len(needed)), needed.stop + 1)
 
     def get(self, number: int) -> Any | None:
+        """Return a batch's sample indices, or None after the epoch's end. Going back reads the sampler again."""
         if number < self._start:  # the script has gone back to an earlier step
             self._reader = self._reader.restarted()
             self._window = deque()

@@ -21,7 +21,7 @@ NOT_ITERATED = (
 
 
 def has_own_iteration(loader: Any) -> bool:
-    """Return whether other code than that of torch's or torchdata's loader iterates over this one."""
+    """Return whether a loader's class overrides the iteration of torch's or torchdata's DataLoader."""
     stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", DataLoader)
     methods, *stock_methods = (
         [getattr(loader_class, name, None) for name in ITERATION]
@@ -66,6 +66,7 @@ class IteratedLoader(IterableDataset):
         return self._seeded_batches() if issubclass(type(self._loader), DataLoader) else iter(self._loader)
 
     def _seeded_batches(self) -> Iterator[Any]:
+        """Yield the loader's batches, seeding the random generators that it holds by epoch and batch number."""
         loader = self._loader
         generators = OwnGenerators()
         parts = ("generator", "sampler", "batch_sampler", "dataset", "collate_fn")

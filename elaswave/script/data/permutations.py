@@ -2,7 +2,7 @@
 
 Going through a `RandomSampler` takes 40 bytes and half a microsecond for each sample; its permutation takes 4 bytes,
 and a tenth of the time. It depends on nothing but a generator's state, so it is computed once however often it is
-asked for. A small twin of each sampler shows that this release of its library draws as it is done here.
+asked for. A small copy of each sampler shows that this release of its library draws as it is done here.
 """
 
 import copy
@@ -103,7 +103,7 @@ def _generator_state_of(sampler: Any) -> bytes:
 
 
 def _draws_as_expected(sampler: Any) -> bool:
-    """Return whether a small twin of the sampler gives the permutation that is computed here."""
+    """Return whether a small copy of the sampler shuffles exactly as `_permutation_of` predicts."""
     generators = [torch.default_generator, *filter(None, [sampler.generator])]
     if torch.get_default_device().type != "cpu" or generators[-1].device.type != "cpu":
         return False

@@ -57,7 +57,7 @@ LACKS_EPOCHS = (
 
 
 def compared(data: RankData) -> RankData:
-    """Return `data` with `has_indices`, `are_alike` and `digest` set, from the first batches of ranks 0 and 1.
+    """Probe the loaders of ranks 0 and 1, and return `data` with `has_indices`, `are_alike` and `digest` set.
 
     Raises NotElastic if a rank's loader doesn't repeat its first batch.
     """
@@ -99,6 +99,7 @@ class RankReader:
     def __init__(
         self, data: RankData, loader: Any, rank: int, seed: int, per_step: int = 1, upcoming: Upcoming | None = None
     ) -> None:
+        """Choose how to read one rank's loader: by index if it has a batch sampler, and otherwise in order."""
         self._data = data
         self._as_rank = partial(data.as_rank, rank)
         self._set_epoch = partial(data.set_epoch, loader)
@@ -132,6 +133,7 @@ class RankReader:
         return batches_seen if batches_seen <= needed.stop else declared_size
 
     def get(self, position: BatchPosition) -> Any:
+        """Return a batch of this rank's loader by (epoch, number); raise an error if the loader ends before it."""
         self.idle_steps = 0
         epoch, number = position
         with self._as_rank():
@@ -158,6 +160,7 @@ class InterleavedRanks(Stream):
     is_read_by_all = False
 
     def __init__(self, data: RankData, seed: int, upcoming: Upcoming, per_step: int) -> None:
+        """Set up the round-robin reading of the ranks' loaders; each is opened when its first batch is needed."""
         super().__init__()
         self._data = data
         self._seed = seed
@@ -173,6 +176,7 @@ class InterleavedRanks(Stream):
         self.bookmarks = {}
 
     def size(self, epoch: int, needed: range) -> int | None:
+        """Return an epoch's number of batches over all ranks, judged by one rank's loader; None if it has no end."""
         if self._data.repeats:
             return None
         ranks = self._data.ranks
@@ -193,6 +197,10 @@ class InterleavedRanks(Stream):
                 reader.stream.begin_step((position[0], position[1] // self._data.ranks), keeps_last=keeps_last)
 
     def get(self, position: BatchPosition) -> Any:
+        """Return global batch `n` of an epoch, which is batch `n // ranks` of the loader of rank `n % ranks`.
+
+        It warns if a loader that was rebuilt after a failure may give other batches than the original.
+        """
         epoch = position[0]
         number, rank = divmod(position[1], self._data.ranks)
         if self._is_in_steps:  # a replay needs only some batch
@@ -218,7 +226,10 @@ class InterleavedRanks(Stream):
                 worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
 
     def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
-        """Warn, once, if a loader that is made now begins this epoch otherwise than the one that the script holds."""
+        """Warn, once, if a rebuilt loader has another first batch in this epoch than the one that the script holds.
+
+        The script has then changed its loader, and the loader that is rebuilt for `other_rank` lacks that change.
+        """
         data = self._data
         first_digest = partial(_first_batch_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
         if self._own_beginning[0] != epoch:
@@ -231,6 +242,7 @@ class InterleavedRanks(Stream):
             worker_log.warning(HAS_CHANGED.format(rank=other_rank, epoch=epoch))
 
     def _reader_of(self, rank: int) -> RankReader:
+        """Return the reader of a rank's loader; on first use, create it at that rank's last saved read position."""
         data = self._data
         if rank not in self._readers:
             loader = data.own_loader if self._is_own(rank) else _made(data, rank)
@@ -255,13 +267,13 @@ class InterleavedRanks(Stream):
                 yield epoch, number // ranks
 
     def report(self, *, is_first: bool = True) -> Any:
-        """Return where this worker has found the epoch's end, and new bookmarks of the ranks that it reads."""
+        """Return where this worker has found the epoch's end, and new read positions of the ranks that it reads."""
         streams = {rank: reader.stream for rank, reader in self._readers.items() if not reader.idle_steps}
         bookmarks = {str(rank): stream and stream.report() for rank, stream in streams.items()}
         return [self._last_round, {rank: bookmark for rank, bookmark in bookmarks.items() if bookmark}]
 
     def learn(self, reports: Sequence[Any]) -> None:
-        """Keep each rank's last two bookmarks. Raises NotElastic if the ranks' epochs end at different batches."""
+        """Keep each rank's last two read positions. Raises NotElastic if the ranks' epochs differ in length."""
         if len({last_round for last_round, _ in reports}) > 1:
             raise NotElastic("the training loader", type(self._data.own_loader).__name__, *UNEVEN)
         if newest := {rank: bookmark for _, bookmarks in reports for rank, bookmark in bookmarks.items()}:

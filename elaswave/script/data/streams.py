@@ -87,6 +87,7 @@ class LoaderProcessInit:
         self._signal_log = child_signals.worker_signal_log()
 
     def __call__(self, number: int) -> None:
+        """Set up a DataLoader process: make it die with its parent, and then call the script's `worker_init_fn`."""
         die_with_parent(self._worker_pid)
         # torch has replaced the handler of SIGTERM
         child_signals.ignore_signals_shared_with(self._signal_log, is_of_loader=True)
@@ -132,6 +133,7 @@ class Prefetcher:
         self._loader: DataLoader[Any] | None = None  # one with persistent_workers keeps them, too
 
     def get(self, position: BatchPosition) -> Any:
+        """Return the batch at an (epoch, number) position; restart the prefetching if another one was expected."""
         if not (self._script_loader.num_workers or self._script_loader.pin_memory):  # nothing is loaded in advance
             return self._data.__getitems__(self._request_for(position))
         if not self._requested or self._requested[0] != position:  # a new epoch, or members have changed
@@ -153,6 +155,7 @@ class Prefetcher:
             yield self._request_for(position)
 
     def _make_loader(self) -> DataLoader[Any]:
+        """Return a DataLoader with the options of the script's loader, which prefetches this worker's batches."""
         script_loader = self._script_loader
         names = ("num_workers", "pin_memory", "timeout")
         if script_loader.num_workers:
@@ -182,7 +185,7 @@ class Stream:
     def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
         """Drop the cached batches before the one at which a step begins.
 
-        `keeps_last`: those of the step before stay, as a failure may still take it back.
+        `keeps_last`: those of the step before stay, as a failure may still cause that step to be repeated.
         """
         if position != self._first_of_step:
             self._first_needed = min(position, self._first_of_step) if keeps_last else position
@@ -239,9 +242,9 @@ class LaneProgress(NamedTuple):
     batches: int
 
     def lags_behind(self, lead: "LaneProgress") -> bool:
-        """Return whether this lane is still in an earlier pass than it would be with as many samples as the lead.
+        """Return whether this lane (group of a stream's shards) is behind `lead` by more than equal sizes explain.
 
-        `lead` is where another lane has begun a pass. Lanes of equal shards may differ by one batch.
+        `lead` is where another lane has begun a new pass over its shards. Lanes of equal size may differ by one batch.
         """
         return self.passes < lead.passes - 1 or (self.passes < lead.passes and self.batches > lead.batches)
 
@@ -263,6 +266,10 @@ class ShardedStream(Stream):
     is_read_by_all = False
 
     def __init__(self, loader: Any, seed: int, upcoming: Upcoming, lanes: int) -> None:
+        """Set up the reading of a stream whose shards are divided into `lanes` groups, which give batches in turn.
+
+        `upcoming` tells which batches to prefetch.
+        """
         super().__init__()
         shards = loader.dataset.num_shards
         self.imbalance = f"{shards} shards don't divide evenly among {lanes} lanes" if shards % lanes else ""
@@ -275,6 +282,7 @@ class ShardedStream(Stream):
         self.resume({})
 
     def get(self, position: BatchPosition) -> Any:
+        """Return the batch at an (epoch, number) position, and note its shard group's read position for `report`."""
         if position not in self._batches:
             self._batches[position], state, passes = self._prefetcher.get(position)
             batches_before, index = divmod(position[1], self._num_lanes)
@@ -285,7 +293,7 @@ class ShardedStream(Stream):
         return self._batches[position]
 
     def _note_progress(self, progress: LaneProgress) -> None:
-        """Note for the next `report` that a lane has begun a new pass first, or lags behind the one that has.
+        """Note for the next `report` that a lane (group of shards) has wrapped around first, or lags behind another.
 
         From this the workers learn that the lanes differ in length.
         """
@@ -302,7 +310,10 @@ class ShardedStream(Stream):
         return [self._new_bookmarks, self._news] if self._new_bookmarks or self._news else None
 
     def learn(self, reports: Sequence[Any]) -> None:
-        """Keep each lane's last two read positions from all workers' reports, and note if the lanes are uneven."""
+        """Merge all workers' reports: keep the last two read positions of each lane (group of shards) to resume from.
+
+        It also notes if the lanes turn out to differ in length, for a warning.
+        """
         for bookmarks, news in filter(None, reports):
             for lane, state in bookmarks.items():
                 # a lost worker's batches may start before the last state
@@ -328,7 +339,7 @@ class Lane:
     repeats = True
 
     def __init__(self, data: Any, index: int, lanes: int, epoch: int, state: Sequence[Any] | None) -> None:
-        """Open lane `index` of so many `lanes`, at its start or at what the method `state` has returned."""
+        """Open shard group `index` of a stream's `lanes` groups, at its start or at a result of the method `state`."""
         self._data = data
         self._index = index
         self._num_lanes = lanes
@@ -341,7 +352,7 @@ class Lane:
         self._begin_pass(states.from_text(text) if text and not self._has_ended else None)
 
     def _take_shards(self) -> Any:
-        """Return the part of the stream that has this lane's shards, and keep `datasets` from splitting it again."""
+        """Return the part of the stream with this reader's shards, and keep `datasets` from splitting it again."""
         STREAM_SHARDS.check()
         torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
         if get_worker_info() is not None:
@@ -350,6 +361,7 @@ class Lane:
         return self._data.shard(*((1, 0) if self._reads_all_shards else (self._num_lanes, self._index)), False)
 
     def _begin_pass(self, state: Any = None) -> None:
+        """Start to iterate over this reader's shards, from their beginning or from a saved `state` of the stream."""
         self._shards = self._take_shards()
         self._shards.set_epoch(self.passes)
         if state is not None:
@@ -357,7 +369,7 @@ class Lane:
         self._samples = iter(() if self._has_ended else self._shards)
 
     def read(self, size: int, script_generators: Iterable[Any], *, drop_last: bool) -> list[Any]:
-        """Return the samples of the next batch. At the end of its shards, a lane that `repeats` begins a new pass."""
+        """Return the next batch's samples from this group of shards; at their end, start over if `repeats` is set."""
         watched = [*GLOBAL_GENERATORS, *script_generators] if self._maps_batches and self._resumes_exactly else []
         before = [*map(state_text, watched)]
         while not (samples := list(islice(self._samples, size))) or (drop_last and len(samples) < size):
@@ -379,7 +391,7 @@ class Lane:
         return samples
 
     def state(self) -> list[Any] | None:
-        """Return the state from which another worker can resume this lane; None if that would not be exact."""
+        """Return the state from which another worker can resume reading these shards; None if that would be inexact."""
         if self._has_ended:
             return [self.batches_read, self.passes, self._reads_all_shards, ENDED]
         text = states.as_text(self._shards.state_dict(), STATE_BYTES_MAX) if self._resumes_exactly else None
@@ -404,7 +416,11 @@ class LaneReader:
         self._open_lanes: dict[int, Lane] = {}
 
     def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any, int]:
-        """Return a batch, the lane's state after it if that is to be reported, and the number of its pass."""
+        """Load a batch from its lane (group of shards), with random generators seeded by the batch's position.
+
+        Return the batch, the lane's read position if that is due to be reported, and the number of the pass over its
+        shards.
+        """
         ((epoch, number),) = request
         batches_before, index = divmod(number, self._num_lanes)
         generators = self._own_generators
@@ -428,7 +444,7 @@ class LaneReader:
         return self._collate(samples if self._batch_size else samples[0])
 
     def _open_lane(self, index: int, epoch: int, batches_before: int) -> Lane:
-        """Open a lane at its last bookmark that doesn't lie beyond the wanted batch, or else at its start."""
+        """Open a group of shards at its last saved read position before the wanted batch, or else at its start."""
         bookmarks = self.bookmarks.get(str(index), [])
         usable = [
             [batches_read, *rest]
@@ -470,6 +486,7 @@ class WholeStream(Stream):
         resumable: Any = None,
         by_ranks: Callable[[int], Any] = lambda epoch: None,
     ) -> None:
+        """Set up the reading of iterable data of which each worker reads all batches; see the class for arguments."""
         super().__init__()
         self._data = loader.dataset
         self._seed = seed
@@ -489,6 +506,7 @@ class WholeStream(Stream):
         self.bookmarks = []
 
     def get(self, position: BatchPosition) -> Any:
+        """Return the batch at an (epoch, number) position, reading up to it; reopen the data if it was passed."""
         epoch, number = position
         self._first_needed = min(self._first_needed, position)
         if self._epoch != epoch or (position not in self._batches and number < self._batches_read):
@@ -522,7 +540,10 @@ class WholeStream(Stream):
         return min(limit, self._batches_read - number)
 
     def report(self, *, is_first: bool = True) -> Any:
-        """Return a new bookmark if one is due; otherwise None. Only the first worker reports, as all know the same."""
+        """Return the loader's read position every few steps, for new workers to resume from; otherwise None.
+
+        Only the first worker reports, as all workers read the same batches.
+        """
         last = self.bookmarks[-1] if self.bookmarks else [self._epoch, 0]  # begins with epoch and batches read
         if (
             not is_first
@@ -540,7 +561,7 @@ class WholeStream(Stream):
             self.bookmarks = [*self.bookmarks, bookmark][-2:]  # a lost worker's batches may start before the last state
 
     def _open(self, epoch: int, number: int) -> None:
-        """Start reading at a batch, or not far before it."""
+        """Start to read an epoch at the last saved position before batch `number`, or else at the epoch's start."""
         seed_all(self._seed, DATA, epoch, script_generators=generators_of([self._data]))
         self._epoch = epoch
         self._batches_read = 0
@@ -613,6 +634,7 @@ class SeededSamples(IterableDataset):
         self._samples: Any = None
 
     def __iter__(self) -> Iterator[Any]:
+        """Begin a pass over the data, at the position that `load_state_dict` has set, if any."""
         start = self._start_state
         self._start_state = dict(UNREAD_STATE)
         self._samples = None

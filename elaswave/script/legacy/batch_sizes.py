@@ -55,7 +55,7 @@ def sizes_of_stream(loader: DataLoader, sizes: Sequence[int], bookmarks: Any, *,
 def _reaches_bookmark(loader: DataLoader, seed: int, lanes: int, bookmarks: Mapping[str, list[Any]]) -> bool:
     """Return whether the loader's batch size fits the saved read positions (`bookmarks`) of a sharded stream.
 
-    It does if a lane has the same batch at its last bookmark as when it is read from the one before.
+    It does if a group of shards (a lane) gives the same next batch from its last position and from the one before.
     """
     lane = min(bookmarks, key=int)
     epoch, batches_read, *_ = bookmarks[lane][-1]

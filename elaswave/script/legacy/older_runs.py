@@ -56,10 +56,10 @@ def _planned_in(path: Path) -> int | None:
 
 
 def check_step_size(loop: "Loop") -> None:
-    """Refuse or warn if the steps may have another size than in a run that showed scripts a world size of 1.
+    """Refuse or warn if the global batch size may differ from that of a checkpoint of an earlier release.
 
-    This follows the job's search for a checkpoint of its own. The framework has counted its steps, so their size is
-    fixed.
+    That release showed scripts a world size of 1, so a script that divides its batch size by the world size now asks
+    for less. Call this after the job has searched for a checkpoint of its own.
     """
     workers = loop.kind.world_size
     if workers == 1:
@@ -78,7 +78,7 @@ def check_step_size(loop: "Loop") -> None:
 
 
 def _warn_of_skipped_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[str, int]]) -> None:
-    """Warn if `auto` has passed over a checkpoint that has the same data in batches of another size.
+    """Warn if `checkpoint.resume=auto` has skipped a checkpoint that has the same data with another batch size.
 
     `auto` takes it for that of another training, which it may be.
     """

@@ -123,7 +123,7 @@ class Flow:
         self.returns_taint = False
 
     def run(self, tainted: Iterable[str] = (), *, is_conditional: bool = False) -> None:
-        """Analyse the scope with these names tainted, again and again until no further holder is found."""
+        """Propagate taint through the scope's statements from these `tainted` names, until a fixed point is reached."""
         holders = None
         while holders != self.holders:
             holders = {*self.holders}

@@ -1,4 +1,4 @@
-"""The judge of a replay: a worker that joins compares what its script holds with what the others hold.
+"""The check after a replay: a worker that joins compares what its script holds with what the others hold.
 
 It has run the same code, but without their batches and weights. So what follows from computed tensors differs, such as
 an average of the weights. What has changed since the first loop began, is the same on all others, and differs here, is
@@ -188,9 +188,10 @@ class Changes:
         self.changed_elsewhere = paths.union(*map(holders_of, counted))
 
     def stored(self, roots: Roots, kept: Collection[int], *, is_in_step: bool = False) -> list[Any] | None:
-        """Return all changed values for a checkpoint, as nobody knows which of them a replay will get right.
+        """Return all variables that the script has changed since its first loop began, copied for a checkpoint.
 
-        `is_in_step`: for a process that goes on at this very line, and so needs all results, of any size.
+        All are stored, as nobody knows which of them the replay of a resumed run gets right. `is_in_step`: they are for
+        a process that goes on at this very line, and so needs all results, of any size.
         """
         if self._baseline is None:
             return None
@@ -210,7 +211,10 @@ class Changes:
     def restore(
         self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder | None
     ) -> None:
-        """Set the values that `stored` has returned, after the replay of a resumed run. One worker has a `recorder`."""
+        """Set the script's variables from a checkpoint's `stored` ones, after a resumed run has replayed its script.
+
+        Only one worker has a `recorder`, and reports the result.
+        """
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
             self._note_changed_elsewhere({change[0] for change in stored}, present)
@@ -235,9 +239,10 @@ class Changes:
         return Values(roots, kept, self._baseline, read_max, reads_optimizers=False)
 
     def settable_changes(self, present: Values, digests_before: Mapping[str, int]) -> set[str]:
-        """Return the paths that a replay must set if it skips the steps since `digests_before` were taken.
+        """Return the paths of the variables that have changed since `digests_before` were taken.
 
-        These are the values that differ by now; for an entry of a tuple, which can't be set, the tuple's path.
+        A new worker that replays the script must set these if it skips those steps. For an entry of a tuple, which
+        can't be set, the result has the tuple's path.
         """
         assert self._baseline is not None
         paths = set[str]()
@@ -258,7 +263,7 @@ class Changes:
         return self._baseline.has_array(value.thing) or issubclass(type(value.thing), rng_resharding.GENERATOR_TYPES)
 
     def note_skipped(self, present: Values, paths: Collection[str], bytes_max: int) -> list[str]:
-        """Note the paths that have changed in steps which a replay will skip, and encode their values for that replay.
+        """Serialize the variables at `paths`, so that a new worker's replay can skip the steps that changed them.
 
         Values whose text would exceed `bytes_max` are left out.
         """
@@ -387,7 +392,10 @@ def copy_on_host(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _counterpart(present: Values, change: Change) -> Value | None:
-    """Return this process's value at the path of a change, or the empty place for it; None if it isn't compared."""
+    """Find this process's variable for another worker's `change`; None if it can't be compared or set here.
+
+    An attribute that doesn't exist here yet gets an empty `Value`, to which it can be assigned.
+    """
     value = present.by_path.get(change.path)
     if value is not None:
         return value if value.digest != UNKNOWN else None

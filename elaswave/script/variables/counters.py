@@ -62,8 +62,8 @@ def move(counter: Any, position: Position, *, by_rest: bool) -> bool:
 def _advance(iterator: Any, rest: range, distance: int) -> bool:
     """Move a range's iterator by `distance` numbers, and return whether that has worked.
 
-    It also moves backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers behind it, so
-    its fields are written directly.
+    It also moves backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers that it has
+    yielded, so its fields are written directly.
     """
     index = iterator.__reduce__()[2]  # None from Python 3.12 on
     if index is not None:

@@ -1,4 +1,4 @@
-"""Reads where an iterator of the script stands. It can't be put back, so code that runs twice must not advance it."""
+"""Reads where an iterator of the script stands. It can't be rewound, so code that runs twice must not advance it."""
 
 import ctypes
 import gc

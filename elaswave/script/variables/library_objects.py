@@ -1,6 +1,6 @@
 """Decides which objects of libraries are variables like the script's own, such as a meter.
 
-A library relies on what it has set, so its object is copied and put back with its inner objects, or not at all.
+A library relies on what it has set, so its object is copied and restored with its inner objects, or not at all.
 """
 
 import sys
@@ -106,9 +106,10 @@ def role_of(kind: type) -> Role:
 
 
 def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = None) -> Verdict:
-    """Decide whether a library's object can be copied (`PLAIN`), by all that it holds but for the `kept` ids.
+    """Decide whether a library's object can be snapshotted (`PLAIN`), or is too large, opaque, or holds a resource.
 
-    No code of the objects runs. `seen` is filled with the object, and with its inner objects and containers, by id.
+    All that it holds is examined, except the objects with the `kept` ids. No code of the objects runs. `seen` is filled
+    with the object, its inner objects and its containers, by id.
     """
     verdict = Verdict.PLAIN
     seen = {} if seen is None else seen

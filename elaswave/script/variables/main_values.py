@@ -101,7 +101,7 @@ class MainValues:
             self._take_over()
 
     def begin_step(self) -> None:
-        """Confirm the last report, which all workers have got when a step begins.
+        """Mark the main worker's last report of changed variables as delivered: all have it when a step begins.
 
         Until then, a failure may have hidden the report from some workers.
         """
@@ -116,7 +116,10 @@ class MainValues:
         return variables_among(self._script_roots()) | {**self._held}
 
     def _begin(self) -> None:
-        """Take the baseline, and find the callbacks and other objects of the script that only libraries hold."""
+        """Record the initial values of the script's variables, and find its objects that only libraries hold.
+
+        Such objects, as callbacks, are watched for changes, too.
+        """
         self._watch.kept = self._kept_ids()
         self._on_device.add(copy_on_devices(self._watch.scan(self._roots())))
         numbers = Counter[str]()
@@ -165,7 +168,7 @@ class MainValues:
             self._on_device.add(copy_on_devices(scan))
 
     def _unmark_locally_changed(self, scan: Scan) -> None:
-        """Stop counting the paths that this worker has changed as the main worker's.
+        """Remove the variables that this worker has changed itself from those that only the main worker changes.
 
         A new container has none of the main worker's entries, so their paths go, too.
         """
@@ -197,7 +200,7 @@ class MainValues:
         return [path for path, change in scan.changes.items() if not is_needed(path, change)]
 
     def _omit(self, scan: Scan, paths: Iterable[str]) -> None:
-        """Take these paths out of a scan's changes, and make their nodes report in full at their next change."""
+        """Drop these variables from a scan's changes; as they aren't sent, their next change is reported in full."""
         for path in paths:
             del scan.changes[path]
             scan.too_large.pop(path, None)
@@ -238,9 +241,10 @@ class MainValues:
             worker_log.warning(f"the new main worker has {names} as of one step earlier, being on a device; {REMEDY}")
 
     def report(self) -> dict[str, Any]:
-        """Return what the main worker has changed since the script asked, in a form for JSON; empty on other workers.
+        """Return the variables that the main worker has changed since the script checked `is_main`, as JSON data.
 
-        Call it between two steps.
+        The result is empty on other workers. They keep it in case one of them becomes the main worker. Call this
+        between two steps.
         """
         if self._reported is not None or not (self._is_asked or self._callbacks or self._on_device.is_busy):
             return self._report

@@ -88,9 +88,10 @@ class OwnValues:
         return variables_among(self._script_roots()) | {**self._further_roots()}
 
     def begin(self) -> None:
-        """Prepare the captures as a loop begins: note the objects to skip, which new workers get with the state.
+        """Prepare to track changes of this rank's script variables, which a replacement worker would need.
 
-        The first loop also takes the baseline; what never changes after that is never captured.
+        Objects that new workers get with the training state are skipped. The first loop also records the initial
+        values; what never changes after that is never sent.
         """
         self._watch.kept = self._kept_ids()
         if not self._watch.has_baseline:
@@ -159,7 +160,7 @@ class OwnValues:
         return failed
 
     def _continue_from(self, data: bytes) -> None:
-        """Make the encoded values the committed ones, so that the next capture has only what differs here from them."""
+        """Take a failed rank's encoded variables as those that the peers have; queue only what differs here."""
         capture = self._outbox.capture()
         finish_reads(capture.pending_reads())
         present = values_of(self.committed.encode(), capture.encode())

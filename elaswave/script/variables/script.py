@@ -36,15 +36,15 @@ NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be 
 
 
 class Script:
-    """One training's access to the script's variables, to put them back, compare them, store them and restore them.
+    """One training's access to the script's variables, to undo their changes, and to compare, store and restore them.
 
     Attributes:
         is_explicit: no frame of the script is read.
         loader: the loader of the present loop.
         is_batchwise: the script is in a loop that gets a step's batches one by one, from a prepared loader.
         shown_rows: numbers of the rows of which the script has seen a batch in this step.
-        undo_of_step: the snapshot from the start of a step that is offered again if a member fails in it.
-        moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
+        undo_of_step: the snapshot from the start of a step that is repeated if a worker fails in it.
+        moved_iterators: by id, the paths of iterators that such a script has advanced in code that was undone.
     """
 
     def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
@@ -125,7 +125,7 @@ class Script:
         return iter(()) if self.is_explicit else frames_above(2)
 
     def _kept_ids(self) -> set[int]:
-        """Return the ids of the objects whose contents new workers get with the state."""
+        """Return the ids of the weights, optimizers and other objects that new workers get with the training state."""
         kept = self._kept
         fully_saved = [
             thing.values if isinstance(thing, KeptValues) else thing
@@ -210,9 +210,10 @@ class Script:
         self._before_pass = self.snapshot()
 
     def undo_pass(self, row_size: int) -> None:
-        """Undo a pass whose batches have got wrong values, so that the script sees those of the next pass instead.
+        """Undo the script's changes in a loop over a step's batches, which must run again as its results were wrong.
 
-        Does nothing without `snapshot_before_pass`.
+        Does nothing without `snapshot_before_pass`. The changes of only one in `row_size` batches will count in the
+        next loop.
         """
         if self._before_pass is None:
             return
@@ -243,7 +244,7 @@ class Script:
             self._before_batch = self.snapshot()
 
     def end_iteration(self) -> None:
-        """Put back this iteration's snapshot, if any, when a script that gets batches one by one asks for the next."""
+        """Restore this iteration's snapshot, if any, when a script that gets batches one by one asks for the next."""
         undo = self._before_iteration
         self._before_iteration = None
         if undo is not None:
@@ -256,7 +257,7 @@ class Script:
 
     @contextmanager
     def lasting(self) -> Iterator[None]:
-        """Let the changes in this context stay, also within a batch that is to leave no trace."""
+        """Exempt the changes in this context from the undo of the present batch; its other changes are still undone."""
         if self._before_batch is None:
             yield
             return
@@ -284,13 +285,13 @@ class Script:
         return [] if undo is None else self._put_back(undo)
 
     def snapshot_before_step(self) -> None:
-        """Take a snapshot of the variables before a step that is offered again if a member fails in it."""
+        """Take a snapshot of the variables before a step that is repeated if a worker fails in it."""
         self.undo_of_step = self.snapshot(is_of_step=True)
 
     def end_step(self, *, is_offered_again: bool) -> None:
-        """Drop a step's snapshot when its code has run; if the step is offered again, first put its changes back.
+        """Drop the snapshot of the script's variables after a step; first restore it if the step will be repeated.
 
-        Warns of changes that can't be put back.
+        Warns of changes that can't be undone.
         """
         undo = self.undo_of_step
         self.undo_of_step = None
@@ -309,9 +310,9 @@ class Script:
             self._iterators = [iterator for _, iterator in self.undo_of_step.iterators()]
 
     def can_repeat_steps(self) -> bool:
-        """Return whether the script's steps can be undone and repeated. Call it behind a step.
+        """Return whether the script's steps can be undone and repeated. Call it after a step.
 
-        It is false for good once a step has changed something that can't be put back, and false for a step that has a
+        It is false for good once a step has changed something that can't be restored, and false for a step that has a
         new iterator.
         """
         positions = {id(iterator): position_of(iterator) for iterator in self._iterators}
@@ -324,7 +325,7 @@ class Script:
         return self._can_repeat_steps and positions.keys() <= before.keys()
 
     def note_forward(self, *, is_in_next_step: bool) -> None:
-        """Keep the variables as a finished step has left them, as a recovery is about to compute that step again.
+        """Snapshot the script's variables after a finished step, as a recovery is about to compute that step again.
 
         `go_forward` sets them afterwards. `is_in_next_step`: the script has gone on to the following step. Only a
         worker that has run the step keeps them.
@@ -335,7 +336,7 @@ class Script:
             self._after_step = self.undo_of_step if is_in_next_step else self.snapshot(is_of_step=True)
 
     def go_back(self, undo: Undo | None) -> None:
-        """Put the variables back to `undo`, the snapshot from the start of an earlier step that is to be repeated.
+        """Restore the variables to `undo`, the snapshot from the start of an earlier step that is to be repeated.
 
         Within a step, that happens only when the step's code has run.
         """
@@ -352,7 +353,7 @@ class Script:
             undo.put_back()
 
     def return_to_step(self) -> None:
-        """Put the variables back to the start of the step, for a last checkpoint.
+        """Restore the variables to the start of the step, for a last checkpoint.
 
         This also works if an error has left the script's functions.
         """
@@ -395,7 +396,7 @@ class Script:
             self.main_values.load(of_main)
 
     def _as_compared(self, own_paths: Collection[str]) -> list[str]:
-        """Return paths of a rank's own values as a comparison names them: it finds held objects through a framework."""
+        """Rename paths that begin at a framework's object, such as a callback, to those that `Changes.compare` uses."""
         present = self.small_values(0).by_path if own_paths and self._held_by_framework else {}
         first_paths = {id(value.thing): path for path, value in reversed(present.items())}
         names = {name: first_paths.get(id(thing), name) for name, thing in self._held_by_framework.items()}

@@ -110,7 +110,11 @@ def read_stacks() -> Stacks | None:
 
 
 def _add_operand(value: Any, stacks: Stacks, depth: int) -> None:
-    """Add a value of a stack to `stacks`: as a counter or wrapper with its sources, or else to the `others`."""
+    """Sort one value of the interpreter's stack into `stacks`, so that a replay can fast-forward loop counters.
+
+    A counting iterator, such as that of a `range`, goes to `counters`. The iterators within a wrapper such as `zip` are
+    added in turn, up to `depth` levels. All other values go to `others`.
+    """
     sources = _sources_of(value) if depth else None
     if sources is None:
         stacks.others.append(value)

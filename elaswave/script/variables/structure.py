@@ -104,10 +104,11 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
 
 
 def forms_of_operands(operands: Iterable[Any], present: Values) -> list[Any]:
-    """Return the structure of what running functions hold on their stacks, as `structure_of` does for variables.
+    """Return comparable summaries of the objects on the interpreter's stack, to notice whether steps change them.
 
-    An object counts by its path, if it has one. A number, an array or an entry doesn't: a skip may bind its path anew,
-    and the function would go on with the old object.
+    A replay may skip steps only if these stay equal. An object that a variable leads to is summarized by that
+    variable's path. Numbers, arrays and entries are not: a skip may rebind their path, and the running function would
+    go on with the old object.
     """
     by_path = reversed(present.by_path.items())
     paths = {id(value.thing): path for path, value in by_path if type(value.name) is not objects.Key}
@@ -253,7 +254,7 @@ def _modules_of(model: torch.nn.Module) -> int:
 
 
 def _form_outside_state_dict(kept: Any, seen: Seen) -> Any:
-    """Return a comparable form of what a kept object holds beside its saved state, to notice changes of that.
+    """Return a comparable summary of what an object given to `job.keep` holds outside of its `state_dict()`.
 
     That is a tensor's attributes, an optimizer's parameters, or any other object's functions.
     """
@@ -285,7 +286,7 @@ def _module_of_function(function: Any) -> Any:
 
 
 def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
-    """Return a comparable form of the state of an object that values can't restore.
+    """Return a comparable summary of an opaque object, such as an iterator, to notice whether steps change it.
 
     An object that can't be seen into gets a new number each time, and so counts as changed.
     """

@@ -34,7 +34,11 @@ class Timeline:
         self.amend_round(before_hooks)
 
     def amend_round(self, before_hooks: Undo | None) -> None:
-        """Record what hooks have changed since their snapshot as values of the present round."""
+        """Record the variables that hooks have changed since `before_hooks`, as values of the present micro-step.
+
+        A round is one micro-step of gradient accumulation. A batch that is computed late can then be shown the values
+        of its own round.
+        """
         if before_hooks is None:
             return
         self.unrecorded.update(before_hooks.too_large())
@@ -57,7 +61,10 @@ class Timeline:
         self.leave_round(number)
 
     def leave_round(self, number: int) -> None:
-        """Show the present round again, and give up the variables that a batch of this round has changed."""
+        """Reset the script's variables to the present micro-step, after a late batch of micro-step `number` has run.
+
+        Variables that the batch itself has changed keep that change, and are no longer tracked.
+        """
         for key, track in [*self._tracks.items()]:
             if not track.part.holds(track.values[number]):
                 self.unrecorded.add(self._tracks.pop(key).part.path)

@@ -1,4 +1,4 @@
-"""Put back what the script holds, after code that must leave no trace: a batch or a step that runs a second time."""
+"""Restore the script's variables, after code that must leave no trace: a batch or a step that runs a second time."""
 
 import random
 import types
@@ -95,7 +95,10 @@ class Part(NamedTuple):
         return _are_equal(self.holder, value) if isinstance(self.holder, ARRAYS) else not _differ(value, self.read())
 
     def write(self, value: Any) -> None:
-        """Set a value that `read` has returned. A variable of a running function can't be removed, and stays."""
+        """Set this attribute, entry or array content to a value from `read`; `ABSENT` removes an attribute or entry.
+
+        A local variable of a running function can't be removed, and stays.
+        """
         _, holder, name = self
         if self.holds(value):
             return
@@ -112,7 +115,7 @@ class Part(NamedTuple):
 
 
 class Undo:
-    """A snapshot of what the script holds, which can be put back. Of a long container, only which objects are in it."""
+    """A snapshot of what the script holds, which can be restored. Of a long container, only which objects are in it."""
 
     def __init__(
         self,
@@ -127,7 +130,7 @@ class Undo:
         Args:
             roots: the script's modules and running functions.
             left_out: ids of the objects to skip.
-            copied_max: the most bytes of tensors and arrays to copy; further ones can't be put back.
+            copied_max: the most bytes of tensors and arrays to copy; further ones can't be restored.
             has_training_state: also include objects of libraries that have a `state_dict()`, such as schedulers.
         """
         self.roots = roots
@@ -176,18 +179,18 @@ class Undo:
         return of_libraries
 
     def _is_state(self, thing: Any) -> bool:
-        """Return whether a library's object is put back, as part of a plain object or as training state."""
+        """Return whether a library's object is restored, as part of a plain object or as training state."""
         if id(thing) in self._inner and not _is_stateful(type(thing)):
             return True
         return self._has_training_state and is_training_state(thing, self._left_out)
 
     def _is_entered(self, reached: Reached) -> bool:
-        """Return whether the snapshot includes an object's parts: it is put back itself, and is no long container."""
+        """Return whether the snapshot includes an object's parts: it is restored itself, and is no long container."""
         is_short = len(reached.entries or ()) <= LONG_CONTAINER
         return is_short and (belongs_to_script(reached.thing) or self._is_state(reached.thing))
 
     def _copyable_among(self, of_libraries: Iterable[Reached]) -> Roots:
-        """Return the objects of libraries that can be copied and put back ("plain"), as further roots of the snapshot.
+        """Return the objects of libraries that can be copied and restored, as further roots of the snapshot.
 
         Of the others, an `Outline` is noted to tell later whether they have changed, unless they belong to the process.
         """
@@ -211,7 +214,7 @@ class Undo:
         return [path for path, thing, *_ in self._library_objects if verdict_on(thing, self._left_out) in verdicts]
 
     def _copy(self, reached: Reached) -> None:
-        """Copy a plain tensor or array while there is room; of a larger tensor, note only its version."""
+        """Add a copy of a dense tensor or array to the snapshot; beyond the byte limit, only a tensor's version."""
         array = reached.thing
         if not is_plain(array):
             return
@@ -226,7 +229,7 @@ class Undo:
         return [*self._objects, *(reached for reached in self._empty_dicts if reached.thing)]
 
     def put_back(self) -> list[str]:
-        """Set the script's objects back to what they held at the snapshot, and return the paths that had changed."""
+        """Restore the script's objects to their contents at the snapshot, and return the paths that had changed."""
         skipped_prefixes = tuple(f"{path}." for path in self._no_longer_copyable(Verdict.OPAQUE, Verdict.OF_PROCESS))
         candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(skipped_prefixes)]
         changed = [path for reached in candidates for path in _restore_contents(reached)]
@@ -264,7 +267,7 @@ class Undo:
     def iterators(self) -> list[tuple[str, Any]]:
         """Return the iterators that the script holds, each with its path.
 
-        An iterator whose class is the script's is left out, as it is put back like the script's other objects.
+        An iterator whose class is the script's is left out, as it is restored like the script's other objects.
         """
         holders = (reached for reached in self._objects if _is_entered(reached) and _holds_iterator(reached))
         parts = [(path, part) for reached in holders for path, _, part in reached.parts()]
@@ -376,7 +379,7 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
 
 
 def _restore_contents(reached: Reached) -> list[str]:
-    """Set an object's entries and attributes to the noted ones, and return the paths that had changed."""
+    """Restore an object's entries and attributes from their snapshot `reached`; return the paths that had changed."""
     changed = list[str]()
     thing = reached.thing
     before = reached.entries

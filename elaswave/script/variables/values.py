@@ -248,9 +248,9 @@ def digest_of(roots: Roots) -> str:
 
 
 def to_send(thing: Any, kept: Collection[int]) -> Any:
-    """Return what another process needs to hold the same value.
+    """Return a serializable form of a script's value for another process, such as an optimizer's `state_dict()`.
 
-    Returns `UNSENDABLE` if that would take pickle, or copies of `kept` objects.
+    Returns `UNSENDABLE` if that would take pickle, or if the value contains an object whose id is in `kept`.
     """
     if issubclass(type(thing), rng_resharding.GENERATOR_TYPES):
         return rng_resharding.state_of(thing)

@@ -118,7 +118,7 @@ class Holder(Node):
 
     @property
     def is_compared_in_part(self) -> bool:
-        """Whether a scan that saves time may miss a change, as the container is too long or has too many objects."""
+        """Whether a fast scan for changed variables may miss a change here, as it only samples so large a container."""
         length = len(self.values)
         is_history = self.base is list and self.is_recorded
         has_many_objects = (self.is_long or is_history) and len(self.children) > VISITED_MAX
@@ -126,7 +126,7 @@ class Holder(Node):
         return has_many_objects or self.has_unwatched_objects or is_windowed
 
     def collects(self, scan: Scan) -> bool:
-        """Return whether the container keeps its entries beyond a step, so that a replacement would miss one.
+        """Return whether this container keeps its entries beyond a step, so that a replacement worker would miss one.
 
         That holds for a list that has changed in place and outlasted a step, and for any container of the first scan.
         """
@@ -134,9 +134,9 @@ class Holder(Node):
         return is_growing_list or (self.base is not None and self.born == BASELINE)
 
     def check(self, thing: Any, scan: Scan) -> None:
-        """Compare the object with what is known of it, and report the changed parts to the `scan`.
+        """Compare a script's object with its last known attributes and entries, and report the changes to `scan`.
 
-        A branch that has long been unchanged gets a `QuietBranch`, which compares it as a whole, and faster.
+        An object that has long been unchanged gets a `QuietBranch`, a cache that compares all below it in bulk.
         """
         if self.branch is not None:
             if scan.is_limited and self.branch.is_unchanged(thing, scan):
@@ -161,7 +161,7 @@ class Holder(Node):
             self.branch = QuietBranch(self)
 
     def wake(self) -> None:
-        """Discard the `QuietBranch` of this holder and of all above it, as its children have changed.
+        """Invalidate the cached bulk comparison (`QuietBranch`) of this node and its ancestors; its children changed.
 
         Its object is still the same, so a quick comparison would not notice that.
         """
@@ -349,7 +349,7 @@ class Holder(Node):
         *,
         is_first: bool,
     ) -> None:
-        """Store and report the entries at the `changed` positions, or give up on a container that costs too much.
+        """Store and report a container's entries at the `changed` positions; stop watching it if that is too slow.
 
         `keys` and `values` are the container's from position `start` on. `is_first`: it is scanned for the first time.
         """
@@ -370,7 +370,7 @@ class Holder(Node):
                 self._report_value(position, self.values[position], scan)
 
     def _first_compared(self, thing: Any, scan: Scan) -> int:
-        """Return the position from which a limited scan compares a long container.
+        """Return the index from which a fast scan compares a long container with its last known entries.
 
         Of a very long one, that is only the end, unless a moving window over the rest shows a change.
         """
@@ -429,7 +429,10 @@ class Holder(Node):
     def _set_entries(
         self, start: int, changed: list[int], keys: list[Any], values: list[Any], scan: Scan, *, is_first: bool
     ) -> None:
-        """Update the known entries from `start` on, and ask for nodes for the new objects among them."""
+        """Update the remembered entries of a watched container from index `start` on; queue new objects for watching.
+
+        `keys` and `values` are its present ones from `start` on, and `changed` lists the indices that differ.
+        """
         length = start + len(values)
         for position in [*changed, *range(length, len(self.values))] if self.children or self.reported else ():
             self.drop_part(position, scan)
@@ -454,9 +457,9 @@ class Holder(Node):
                 scan.add_part(self, position, values[position - start], is_first=is_first)
 
     def _report_entries(self, thing: Any, changed: list[int], scan: Scan) -> None:
-        """Report the container with its entries at the `changed` positions; with all, if no earlier report has them.
+        """Add a container's `changed` entries to the scan's changes; all entries, if it was not reported before.
 
-        A time-saving scan leaves the container out if that would be too many.
+        A fast scan omits the container if that would be too many.
         """
         positions = changed if self.is_recorded else range(len(self.values))
         if len(positions) > ENTRIES_MAX and scan.is_limited:
@@ -470,7 +473,7 @@ class Holder(Node):
         self.report(scan, Change(self.address, self.is_lasting, _head_of_container(thing), len(self.values), entries))
 
     def _visit_entries(self, thing: Any, values: list[Any], scan: Scan) -> None:
-        """Check the nodes of the objects in the container; of many, only the last ones and one in turn.
+        """Check the objects in a container for inner changes; of many, only the last ones and one that rotates.
 
         `values` are the container's last entries, or all of them.
         """
@@ -493,7 +496,7 @@ class Holder(Node):
         self._visit_at([step for step in self.children if type(step) is int], thing, values, scan)
 
     def _visit_at(self, positions: Iterable[int], thing: Any, values: list[Any], scan: Scan) -> None:
-        """Check the nodes of the entries at these positions, if they are still the same objects.
+        """Check the objects at these indices of a container for inner changes, unless they have been replaced.
 
         `values` are the last entries of the container `thing`, which were read already.
         """

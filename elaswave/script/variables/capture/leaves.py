@@ -117,7 +117,7 @@ class Array(Node):
         super().give_up(scan)
 
     def _is_due(self, scan: Scan) -> bool:
-        """Return whether this scan reads the array's bytes, though no version tells of a change."""
+        """Return whether this scan compares the tensor's bytes, to find writes that its version counter misses."""
         if self.is_sampled and not self.has_outlasted_step(scan):
             return False
         if self.parent.hides_changes or self.is_far or scan.is_in_turn or not scan.is_limited:
@@ -125,9 +125,9 @@ class Array(Node):
         return not self._is_rarely_read or (scan.number + hash(self.step)) % READ_EVERY == 0
 
     def _compare(self, thing: Any, scan: Scan) -> bool:
-        """Return whether the array is known to have other bytes than before; the first call only notes them.
+        """Return whether a watched tensor or array has other bytes than at the last read; the first call notes them.
 
-        The bytes on a device are known only later, so they go with the capture.
+        A tensor on a GPU is only queued for a later copy to the host, so its change shows in a later call.
         """
         content = self.content
         if type(content) is bytes and not self.is_sampled:
@@ -182,7 +182,7 @@ class Array(Node):
             self.leave_out(scan)
 
     def _read(self, part: Any, scan: Scan) -> bytes | Staged:
-        """Note and return the bytes of an array or of its sample. Those on a device are `Staged` for a later read."""
+        """Remember and return an array's bytes; for a GPU tensor, a `Staged` placeholder that a later copy fills."""
         self.memory = 0
         if type(part) is np.ndarray:
             self.content = part.tobytes()

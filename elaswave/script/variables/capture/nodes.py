@@ -159,18 +159,19 @@ class Node:
         return self.born == BASELINE or scan.number - self.born >= LASTING_SCANS
 
     def leave_out(self, scan: Scan) -> None:
-        """Report that the object has changed but is too large to copy, and whether a replacement would miss it.
+        """Report that the watched object has changed, but is too large to copy to other workers.
 
-        Nobody misses an object that each step binds anew, only one that lasts or that a container collects.
+        The report also says whether a replacement worker would miss the value. It misses a long-lived object, or an
+        entry of a long-lived container, but not an object that each step creates anew.
         """
         scan.set(self.path, None)
         is_collected = self.parent is not None and self.parent.collects(scan)
         scan.too_large[self.path] = is_collected or (self.is_lasting and self.has_outlasted_step(scan))
 
     def refuse(self, scan: Scan) -> None:
-        """Leave out the node's report, for which there was no room.
+        """Omit this variable's change from a scan, as it exceeds the size limit for what is sent to other workers.
 
-        Gives up on an object that keeps changing, as it would cost each scan the same in vain.
+        If that happens repeatedly to a long-lived object, stop watching it, as each scan would read it in vain.
         """
         self.forget()
         self.refusals += 1
@@ -180,14 +181,14 @@ class Node:
             self.leave_out(scan)
 
     def give_up(self, scan: Scan) -> None:
-        """Stop watching the object for good, and report it as too large."""
+        """Stop watching this variable of the script for good, and report it as too large to copy to other workers."""
         self.is_given_up = True
         self.leave_out(scan)
         if self.parent is not None:
             self.parent.wake()
 
     def drop(self, scan: Scan) -> None:
-        """Remove the node, as its path doesn't lead to the object any more, and report that the path has no value.
+        """Stop watching an object whose variable was rebound or deleted, and report that its path has no value.
 
         Other paths to the object, its aliases, are queued as orphans, so that one of them takes the node's place.
         """

@@ -39,7 +39,7 @@ class Outbox:
         self._confirmed: dict[str, Change | None] = {}  # what was pending before the last commit
 
     def take(self, scan: Scan) -> None:
-        """Add the changes of a scan; beyond the limits, the largest are left out."""
+        """Queue a scan's changed variables for the other workers; beyond the size limits, omit the largest."""
         self._growth_max += limit_changes(scan)
         self.add(scan.changes, scan.too_large)
         if self.committed.size + self._growth_max > TOTAL_BYTES_MAX and self._is_full():
@@ -61,7 +61,10 @@ class Outbox:
             self.left_out.update(islice(too_large.items(), LEFT_OUT_MAX - len(self.left_out)))
 
     def _make_room(self, scan: Scan) -> None:
-        """Give up the largest values, until a quarter of the room is free; a long container counts with its parts."""
+        """Stop replicating the largest of the script's variables, until they use only 3/4 of `TOTAL_BYTES_MAX`.
+
+        A long container counts together with the objects in it.
+        """
         records = self.committed.records
         sizes = {path: record.size for path, record in records.items()}
         for path, change in self.pending.items():
@@ -94,7 +97,7 @@ class Outbox:
         return Capture(dict(self.pending), [*self.left_out], self._copies, self._commits)
 
     def confirm(self, capture: Capture) -> None:
-        """Remove a capture's changes from the pending ones, once the committed values have them."""
+        """Remove the changes in `capture` from the queue of unsent ones, as the other workers have received them."""
         # The capture predates the last commit and may revert its values, so these become pending again.
         if capture.commits < self._commits:
             merged = {path: _merged(self._confirmed.get(path), change) for path, change in self.pending.items()}
@@ -122,7 +125,7 @@ def _merged(earlier: Change | None, later: Change | None) -> Change | None:
 
 
 def limit_changes(scan: Scan) -> int:
-    """Leave out the largest changes, beyond what one capture takes; returns the size of the others."""
+    """Drop the largest changed variables from a scan until it fits the limit of one message; return its bytes."""
     bytes_max = CAPTURE_BYTES_MAX if scan.is_limited else TOTAL_BYTES_MAX
     sizes = {path: change.size for path, change in scan.changes.items() if change is not None}
     total = sum(sizes.values())
@@ -136,7 +139,7 @@ def limit_changes(scan: Scan) -> int:
 
 
 def _refuse(path: str, change: Change, scan: Scan) -> None:
-    """Take one change out of a scan because the capture has no room for it, and note its path as too large.
+    """Drop one changed variable from a scan, as the message to the other workers is full; note it as too large.
 
     A tensor that is only read in case it has changed is just dropped.
     """
@@ -157,7 +160,7 @@ def _outermost_long(node: Node) -> Node:
 
 
 def copy_on_devices(scan: Scan) -> list[DeviceCopy]:
-    """Copy the tensors whose bytes a scan wants, with one operation for each device and type."""
+    """Snapshot the GPU tensors that a scan must read, by one `cat` per device and dtype, for a later host copy."""
     groups: dict[object, list[tuple[torch.Tensor, Staged]]] = defaultdict(list)
     for tensor, staged in scan.on_device:
         if staged.is_wanted:

@@ -41,7 +41,10 @@ class QuietBranch:
     __slots__ = ("_arrays", "_levels", "_references", "_versions")
 
     def __init__(self, top: Any) -> None:
-        """Flatten what the nodes below the holder `top` know into one table for each depth, for `is_unchanged`."""
+        """Flatten the known contents of a long-unchanged object tree, such as a model, for a fast `is_unchanged`.
+
+        `top` is the node that watches the outermost object. There is one table for each depth.
+        """
         self._levels: list[Level] = []
         self._arrays: list[Array] = []
         holders = [top]
@@ -51,9 +54,10 @@ class QuietBranch:
         self._versions = [node.version for node in self._arrays]
 
     def _add_level(self, holders: Sequence[Any]) -> list[Any]:
-        """Add a `Level` with the lengths, ids and types that these holders' parts must keep to count as unchanged.
+        """Record the lengths, ids and types of what the watched objects at one depth contain, for `is_unchanged`.
 
-        Return the holders among those parts, which make the next level.
+        `holders` are the nodes of those objects. Return the nodes of the objects and containers in them, for the next
+        depth.
         """
         lengths: list[int] = []
         mask: list[bool] = []
@@ -127,7 +131,7 @@ class QuietBranch:
         return True
 
     def _has_changed_tensors(self, scan: Scan) -> bool:
-        """Return whether a tensor of the branch was freed or has changed, by all versions and the bytes of a few.
+        """Return whether a watched tensor was freed or has changed, by all version counters and the bytes of a few.
 
         A tensor that is still alive is the object at its id, so weak references suffice.
         """

@@ -159,7 +159,10 @@ class Change(NamedTuple):
 
 
 def message_of(changes: Mapping[str, Change | None], left_out: Collection[str]) -> bytes:
-    """Encode changes and the paths that are left out, as a message for `RankValues.apply`."""
+    """Serialize the changes of a rank's variables, and the paths of those too large to send, for another worker.
+
+    `RankValues.apply` reads the message.
+    """
     rows: list[Any] = []
     blocks: list[Any] = []
     dropped: list[str] = []
@@ -275,7 +278,7 @@ class Record:
         return self._pages_digest
 
     def growth_by(self, change: Change) -> int:
-        """Return by how many bytes a change would enlarge the record."""
+        """Return by how many bytes this stored value of a variable would grow if `change` were applied."""
         old_entries = self.entries
         replaced = old_entries[change.length :] + [
             old_entries[position] for position in change.entries if position < len(old_entries)
@@ -283,7 +286,7 @@ class Record:
         return change.size - (self.size - self.entries_bytes) - sum(map(len, replaced)) - len(replaced)
 
     def apply(self, change: Change) -> None:
-        """Update the record to the value after a change, whose bytes must be on the host."""
+        """Update this stored value of a script's variable by a change, whose tensor bytes must be on the host."""
         address, is_lasting, head, length, entries, data = change
         assert type(data) is bytes
         self.address, self.is_lasting, self.head, self.data = address, is_lasting, head, data
@@ -330,9 +333,10 @@ class RankValues:
         return self.records.keys()
 
     def apply(self, data: bytes) -> set[str]:
-        """Take what `Capture.encode` or `RankValues.encode` has returned; a refused message changes nothing.
+        """Update this copy of a rank's variables from a message, and return the paths that it sets or removes.
 
-        Returns the paths that the message sets or removes.
+        The message is from `Capture.encode` or `RankValues.encode`. An invalid one raises ProtocolError, and changes
+        nothing.
         """
         try:
             replaces_all, left_out, changes = _parse(data, self.records)
@@ -347,7 +351,7 @@ class RankValues:
         return {*changes}
 
     def update(self, changes: Mapping[str, Change | None], left_out: Collection[str]) -> None:
-        """Apply changes without checking them; they must be known to fit the records."""
+        """Apply changes by path to this copy of a rank's variables, without validation; None removes a path."""
         records = self.records
         for path, change in changes.items():
             record = records.get(path)
@@ -389,7 +393,11 @@ def values_of(*messages: bytes) -> RankValues:
 
 
 def _parse(data: bytes, records: Mapping[str, Record]) -> tuple[bool, list[str], dict[str, Change | None]]:
-    """Return whether a message is whole, the paths that it leaves out, and its changes to these records."""
+    """Decode and validate a message with a rank's variables; raise ValueError if it is malformed.
+
+    Return whether it replaces all `records`, the paths of the values that were too large to send, and its changes by
+    path.
+    """
     start = 4 + int.from_bytes(data[:4])
     if not start <= len(data) <= MESSAGE_BYTES_MAX:
         raise ValueError("a wrong size")

@@ -63,7 +63,7 @@ class Restoration:
         self._attribute_names = dict[Address, list[str]]()  # of the objects of libraries
 
     def run(self, values: RankValues, paths: Collection[str]) -> list[str]:
-        """Set the chosen paths to their recorded values, and return the paths that couldn't be set."""
+        """Set the script's variables at `paths` to another rank's `values`; return the paths that couldn't be set."""
         chosen = {*paths}
         for path, record in values.records.items():
             if path in chosen or self._copies_passing_objects:
@@ -109,7 +109,11 @@ class Restoration:
         return self._results[address]
 
     def restore(self, address: Address, present: Any) -> Any:
-        """Restore the object at an address with its parts, and return it. On a failure, return the `present` one."""
+        """Rebuild the saved value of the variable at `address` (a tuple of names and keys), with all that it contains.
+
+        `present` is the variable's value in this process. It is reused where possible, and returned if the rebuilding
+        fails.
+        """
         if address in self._results:
             return self._results[address]
         self._results[address] = present
@@ -165,7 +169,7 @@ class Restoration:
                 self._done.discard(self._records[*address, step][0])
 
     def _build(self, address: Address, record: Record, present: Any) -> Any:
-        """Return the value that a record describes, written into the `present` object if that can be reused."""
+        """Deserialize a variable's saved `record`, in place into its `present` object if that can be reused."""
         kind, *details = json.loads(record.head)
         if kind == "value":
             return value_of(json.dumps(details[0]))
@@ -196,7 +200,7 @@ class Restoration:
         return thing
 
     def _can_overwrite(self, present: Any, record: Record) -> bool:
-        """Return whether writing into an object changes nothing that belongs to another path, or to a data set."""
+        """Return whether writing a saved value into `present` leaves all other variables and data sets unchanged."""
         if id(present) in self._claimed or self._watch.is_kept(present):
             return False
         node = self._watch.known_node(present)

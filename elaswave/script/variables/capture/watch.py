@@ -80,9 +80,10 @@ class Watch:
         return self._scans > BASELINE
 
     def scan(self, roots: Roots, *, is_limited: bool = True, old_roots: Collection[str] = ()) -> Scan:
-        """Compare the variables with the tree, update the tree, and return the scan with the changes.
+        """Find which of the script's variables have changed since the last call, and return a `Scan` with the changes.
 
-        Without `is_limited`, it compares everything. `old_roots`: names of new roots that belong to the baseline.
+        A tree with one node for each watched object remembers the last values. Without `is_limited`, large objects are
+        compared in full, too. `old_roots` names new roots whose present values don't count as changes.
         """
         scan = Scan(self._scans, self.owners, self.kept, is_limited=is_limited, splits_dicts=self._is_selective)
         self._scans += 1
@@ -149,9 +150,9 @@ class Watch:
         return tuple(f"{node.path}." for node in _outermost(self._roots.values(), is_wanted)) if lost else ()
 
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
-        """Tie the records that this process has got from another one to its own nodes; return the paths that fit.
+        """Match the saved variables (`records`) of another process to the watched ones here; return the matched paths.
 
-        Such a record is then removed when its node or value here is dropped.
+        A later scan then reports such a path as removed when the variable disappears here.
         """
         paths: set[str] = set()
         nodes: list[Node] = [*self._roots.values()]
@@ -179,10 +180,11 @@ class Watch:
         return thing if node.watches(thing) else MISSING
 
     def _create_new_nodes(self, scan: Scan) -> None:
-        """Give nodes to the scan's new objects, after all known paths are checked, so that an object keeps its path.
+        """Start to watch the objects that a scan has newly found in the script's variables, by giving each a node.
 
-        Tensors come late, as some are views of kept ones. Objects of libraries come last, so that what the script
-        shares with them is known by the script's path.
+        This runs after all known paths are checked, so that an object keeps its first path. Tensors come late, as some
+        are views of model weights. Objects of libraries come last, so that what the script shares with them is known by
+        the script's path.
         """
         arrays: deque[NewPart] = deque()
         of_libraries: deque[NewPart] = deque()
@@ -208,7 +210,7 @@ class Watch:
                 part.holder.costly[part.step] = scan.number
 
     def _release(self, alias: Alias, scan: Scan) -> None:
-        """Queue a node of its own for the object of an `alias`, a further path to it, as its first path is gone."""
+        """Queue an object to be watched under its second path, `alias`, as its first path no longer leads to it."""
         holder = alias.parent
         if holder is None:
             return
@@ -222,7 +224,11 @@ class Watch:
             scan.add_part(holder, alias.step, thing, is_first=False)
 
     def _adopt(self, part: NewPart, scan: Scan) -> None:
-        """Give a new object a node of its kind, or an alias; none if it is kept, not watched, or beyond the limits."""
+        """Start to watch a newly found object of the script for changes, by a node that suits its type.
+
+        An object that is watched under another path gets an alias. There is no node for an object that new workers get
+        with the training state, that is of an unwatched type, or that lies beyond the limits of depth and number.
+        """
         holder, step, thing, is_baseline, _ = part
         if holder.is_given_up or self.is_kept(thing):
             return
@@ -299,7 +305,7 @@ class Watch:
         return kept is not None and _address_of_memory(kept) == address
 
     def _is_plain_library_module(self, module: nn.Module) -> bool:
-        """Return whether a module and all its layers are a library's, and hold no tensors but kept ones."""
+        """Return whether a module needs no watching: all its layers are a library's, with only checkpointed tensors."""
         if id(module) in self._library_modules:
             return True
         attributes = vars(module)
@@ -316,7 +322,7 @@ class Watch:
 
 
 def _outermost(roots: Iterable[Node], is_wanted: Callable[[Node], bool]) -> list[Node]:
-    """Return the wanted nodes that lie below no other wanted one, without those that are given up."""
+    """Search a tree breadth-first for the topmost nodes that satisfy `is_wanted`, skipping those no longer watched."""
     matches: list[Node] = []
     nodes = deque(roots)
     while nodes:
