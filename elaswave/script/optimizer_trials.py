@@ -48,7 +48,7 @@ def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
             of_first = torch.randn(first, generator=random)
             return [of_first, *(torch.randn(shape, generator=random) * (LOUD if loud else 1) for shape in others)]
 
-        trial = _stand_in(optimizer, groups)
+        trial = _trial_copy(optimizer, groups)
         real_parameters = [max(group["params"], key=torch.Tensor.dim, default=None) for group in optimizer.param_groups]
         _construct_state(trial, optimizer, dict(zip(real_parameters, groups, strict=True)))
         _run_steps(trial, gradients)
@@ -109,32 +109,32 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
     Each must be able to step some of the parameters, or none, with the results of one worker that steps all.
     """
     examples = _examples(optimizer)
-    likes = [*chain(*examples)]
+    real_parameters = [*chain(*examples)]
     attributes = _constants(optimizer)
 
-    def stepped(seeds: Sequence[int]) -> tuple[list[list[torch.Tensor]], str]:
+    def run_trial(seeds: Sequence[int]) -> tuple[list[list[torch.Tensor]], str]:
         """Run a trial with one parameter of each kind for each seed.
 
         Returns the weights by seed, and what the optimizer holds beside the state of the parameters.
         """
         randoms = [torch.Generator().manual_seed(seed) for seed in seeds]
 
-        def drawn(like: torch.Tensor) -> list[torch.Tensor]:
-            values = [torch.randn([WIDTH] * like.dim(), generator=random, device=CPU) for random in randoms]
-            return [(value * LOUD**seed).to(like.device) for value, seed in zip(values, seeds, strict=True)]
+        def random_like(real: torch.Tensor) -> list[torch.Tensor]:
+            values = [torch.randn([WIDTH] * real.dim(), generator=random, device=CPU) for random in randoms]
+            return [(value * LOUD**seed).to(real.device) for value, seed in zip(values, seeds, strict=True)]
 
-        parameters = {like: [*map(nn.Parameter, drawn(like))] for like in likes}
+        parameters = {real: [*map(nn.Parameter, random_like(real))] for real in real_parameters}
         trial = _trial_copy_with_state(optimizer, examples, parameters)
         vars(trial).update(attributes)
-        _run_steps(trial, lambda: [*chain(*map(drawn, likes))])
+        _run_steps(trial, lambda: [*chain(*map(random_like, real_parameters))])
         if changed := [name for name, value in attributes.items() if vars(trial)[name] != value]:
             raise _HiddenState(f"its steps change the attribute {changed[0]!r}, which is not in its state_dict()")
         weights = [[of_kind[number].detach() for of_kind in parameters.values()] for number in range(len(seeds))]
         return weights, _shared_values(trial)
 
     try:
-        together, settings = stepped([0, 1])  # as one worker that has all parameters
-        apart = [stepped(seeds) for seeds in ([0], [1], [])]  # as two workers with half each, and one with none
+        together, settings = run_trial([0, 1])  # as one worker that has all parameters
+        apart = [run_trial(seeds) for seeds in ([0], [1], [])]  # as two workers with half each, and one with none
     except Exception as error:
         return _describe(error)
     weights_apart = [weight for weights, _ in apart for weight in chain(*weights)]
@@ -161,7 +161,7 @@ def step_apart(
     The step has the options of `group`, and begins with `state`. The optimizer isn't changed. This shows what state a
     parameter would get.
     """
-    trial = _stand_in(optimizer, [[parameter] if other is group else [] for other in optimizer.param_groups])
+    trial = _trial_copy(optimizer, [[parameter] if other is group else [] for other in optimizer.param_groups])
     vars(trial).update(_constants(optimizer))
     trial.state[parameter] = state
     # Bypass torch's wrapper, which would call the global step hooks.
@@ -209,7 +209,7 @@ def _constants(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     return {name: value for name, value in vars(optimizer).items() if is_immutable(value)}
 
 
-def _stand_in(optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]]) -> torch.optim.Optimizer:
+def _trial_copy(optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]]) -> torch.optim.Optimizer:
     """Return a copy of the optimizer for a trial, without state or hooks, whose groups have these parameters."""
     trial = copy.copy(optimizer)
     trial.state = defaultdict(dict)
@@ -237,7 +237,7 @@ def _trial_copy_with_state(
         examples: for each group, some of the real parameters; see `_examples`.
         parameters: for each example, the small parameters that take its place.
     """
-    trial = _stand_in(optimizer, [[small for real in group for small in parameters[real]] for group in examples])
+    trial = _trial_copy(optimizer, [[small for real in group for small in parameters[real]] for group in examples])
     _construct_state(trial, optimizer, parameters)
     for real, small_parameters in parameters.items():
         for small in small_parameters:

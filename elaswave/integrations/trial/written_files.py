@@ -17,15 +17,15 @@ HEADER_BYTES = 512
 
 def copy_files(source: Mapping[str, str], target: Mapping[str, str]) -> None:
     """Give one sandbox what was written in another; each is given by its variables."""
-    if _stand_ins(source).exists():
-        shutil.copytree(_stand_ins(source), _stand_ins(target), symlinks=True, dirs_exist_ok=True)
+    if _redirected_folder(source).exists():
+        shutil.copytree(_redirected_folder(source), _redirected_folder(target), symlinks=True, dirs_exist_ok=True)
 
 
 class CheckpointWatch:
     """Finds the files with tensors that any process of the run writes from now on, whatever their names."""
 
     def __init__(self, sandbox: Mapping[str, str]) -> None:
-        self._folder = _stand_ins(sandbox)
+        self._folder = _redirected_folder(sandbox)
         self._seen = self._files()
 
     def new_file(self) -> str:
@@ -48,6 +48,6 @@ class CheckpointWatch:
         return files
 
 
-def _stand_ins(sandbox: Mapping[str, str]) -> Path:
+def _redirected_folder(sandbox: Mapping[str, str]) -> Path:
     """Return the folder that receives a write sandbox's redirected files, given its environment variables."""
     return Path(sandbox[FOLDER_VARIABLE], "stand-ins")

@@ -61,16 +61,16 @@ def compared(data: RankData) -> RankData:
 
     Raises NotElastic if a rank's loader doesn't repeat its first batch.
     """
-    loader = _made(data, 0)
+    loader = _make_loader_for_rank(data, 0)
     data = replace(data, has_indices=_has_indices(loader))
     digest = _first_batch_digest(data, loader, 0)
-    are_alike = digest == _first_batch_digest(data, _made(data, 1), 1)
-    if not are_alike and digest != _first_batch_digest(data, _made(data, 0), 0):
+    are_alike = digest == _first_batch_digest(data, _make_loader_for_rank(data, 1), 1)
+    if not are_alike and digest != _first_batch_digest(data, _make_loader_for_rank(data, 0), 0):
         raise NotElastic("the training loader", type(data.own_loader).__name__, *UNREPEATABLE)
     return replace(data, are_alike=are_alike, digest=digest)
 
 
-def _made(data: RankData, rank: int) -> Any:
+def _make_loader_for_rank(data: RankData, rank: int) -> Any:
     """Make a new loader as the script would on `rank`, and leave the global random generators unchanged."""
     with restoring(GLOBAL_GENERATORS), data.as_rank(rank):
         return data.make()
@@ -221,7 +221,9 @@ class InterleavedRanks(Stream):
     def _warn_of_unread_epochs(self, epoch: int, rank: int) -> None:
         """Warn if a loader's batches depend on its earlier iterations, which only the failed worker has made."""
         if epoch and not self.bookmarks.get(str(rank)):
-            first_digest = partial(_first_batch_digest, self._data, _made(self._data, rank), rank, self._seed, epoch)
+            first_digest = partial(
+                _first_batch_digest, self._data, _make_loader_for_rank(self._data, rank), rank, self._seed, epoch
+            )
             if first_digest() != first_digest():  # two iterations over the same loader
                 worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
 
@@ -237,7 +239,7 @@ class InterleavedRanks(Stream):
                 reader.close()  # a loader may allow only one iteration at a time
             self._own_beginning = epoch, first_digest(data.own_loader)
         self._compared_epoch = epoch
-        if first_digest(_made(data, data.own_rank)) != self._own_beginning[1]:
+        if first_digest(_make_loader_for_rank(data, data.own_rank)) != self._own_beginning[1]:
             self._compared_epoch = float("inf")  # never compare again
             worker_log.warning(HAS_CHANGED.format(rank=other_rank, epoch=epoch))
 
@@ -245,7 +247,7 @@ class InterleavedRanks(Stream):
         """Return the reader of a rank's loader; on first use, create it at that rank's last saved read position."""
         data = self._data
         if rank not in self._readers:
-            loader = data.own_loader if self._is_own(rank) else _made(data, rank)
+            loader = data.own_loader if self._is_own(rank) else _make_loader_for_rank(data, rank)
             upcoming = partial(self._upcoming_of, rank)
             reader = self._readers[rank] = RankReader(
                 data, loader, rank, self._seed, self._per_step // data.ranks, upcoming

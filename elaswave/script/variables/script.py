@@ -167,7 +167,7 @@ class Script:
             undo.note_iterators()
         return undo
 
-    def _put_back(self, undo: Undo) -> list[str]:
+    def _restore_snapshot(self, undo: Undo) -> list[str]:
         """Set the variables back to a snapshot, note iterators that have advanced, and return the changed paths."""
         paths = undo.put_back()
         self.moved_iterators |= undo.moved_iterators()
@@ -222,7 +222,7 @@ class Script:
         if self.is_batchwise:
             self._before_iteration = self._before_pass
         else:
-            self._put_back(self._before_pass)
+            self._restore_snapshot(self._before_pass)
 
     def forget_pass(self) -> None:
         self._before_pass = None
@@ -248,7 +248,7 @@ class Script:
         undo = self._before_iteration
         self._before_iteration = None
         if undo is not None:
-            self._put_back(undo)
+            self._restore_snapshot(undo)
 
     @property
     def will_put_back(self) -> bool:
@@ -282,7 +282,7 @@ class Script:
         """Undo what the script has changed in a batch with a snapshot, and return the changed paths."""
         undo = self._before_batch
         self._before_batch = None
-        return [] if undo is None else self._put_back(undo)
+        return [] if undo is None else self._restore_snapshot(undo)
 
     def snapshot_before_step(self) -> None:
         """Take a snapshot of the variables before a step that is repeated if a worker fails in it."""
@@ -296,7 +296,7 @@ class Script:
         undo = self.undo_of_step
         self.undo_of_step = None
         if is_offered_again and undo is not None:
-            self._put_back(undo)
+            self._restore_snapshot(undo)
             if paths := undo.too_large():
                 worker_log.warning(
                     f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
@@ -343,7 +343,7 @@ class Script:
         if self.undo_of_step is not None:
             self.undo_of_step = undo
         elif undo is not None:
-            self._put_back(undo)
+            self._restore_snapshot(undo)
 
     def go_forward(self) -> None:
         """Set the variables to what `note_forward` has kept, after the step has been computed again."""

@@ -204,7 +204,7 @@ class Watch:
             scan.work = part.work or Work()
             if part.work is None:
                 costs.append((part, scan.work))
-            self._adopt(part, scan)
+            self._create_node(part, scan)
         for part, work in costs:
             if work.amount > WORK_MAX and scan.is_limited:
                 part.holder.costly[part.step] = scan.number
@@ -223,7 +223,7 @@ class Watch:
                 scan.dropped_lasting[alias.path] = id(thing)
             scan.add_part(holder, alias.step, thing, is_first=False)
 
-    def _adopt(self, part: NewPart, scan: Scan) -> None:
+    def _create_node(self, part: NewPart, scan: Scan) -> None:
         """Start to watch a newly found object of the script for changes, by a node that suits its type.
 
         An object that is watched under another path gets an alias. There is no node for an object that new workers get
