@@ -95,7 +95,7 @@ def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:
     return dict(zip(map(id, parameters), parameters, strict=True))
 
 
-def _loose_among(named: Mapping[str, nn.Parameter]) -> list[nn.Parameter]:
+def _optimizer_only_parameters(named: Mapping[str, nn.Parameter]) -> list[nn.Parameter]:
     """Return the loose parameters, which belong to an optimizer but to no kept model."""
     return [*compress(named.values(), map(str.startswith, named, repeat(LOOSE)))]
 
@@ -121,7 +121,10 @@ class Kept:
         self._changed_setup: set[SetupKey] = set()
 
     def add(self, kept_object: Any) -> bool:
-        """Keep an object, and return False if it was kept already."""
+        """Register an object whose state is checkpointed and sent to new workers; return False if it was already.
+
+        An object without a `state_dict` gets a wrapper that has one.
+        """
         if any(kept is kept_object for kept in self.given):
             return False
         stateful = KeptValues(kept_object) if isinstance(kept_object, dict) else kept_object
@@ -143,7 +146,10 @@ class Kept:
         return True
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
-        """Refuse an optimizer that trains a kept model and isn't kept itself: new workers would lack its state."""
+        """Refuse an optimizer that trains a model given to `job.keep`, but was not given to it itself.
+
+        New workers would lack that optimizer's state.
+        """
         if id(optimizer) in self._checked_optimizers:
             return
         # a wrapper's state includes its optimizer's; a scheduler's does not
@@ -220,11 +226,14 @@ class Kept:
                 raise UnloadableState("model", type(kept_object).__name__, UNLOADABLE.format(complaint)) from error
 
     def vouch_for(self, kept_object: Any) -> None:
-        """Let `check_storable` leave out an object."""
+        """Mark an object's state as serializable, so that `check_storable` skips it."""
         self._checked_values[id(kept_object)] = kept_object
 
     def check_storable(self) -> None:
-        """Check that all states can be sent to new workers; of dicts, only values that are new."""
+        """Check that the state of each registered object can be serialized for new workers.
+
+        An object is checked only once; in a dict, each new value is checked.
+        """
         for kept_object in self.objects:
             if isinstance(kept_object, KeptValues):
                 for key, value in kept_object.values.items():
@@ -250,7 +259,7 @@ class Kept:
         parameters = of_optimizers or [parameter for module in self.modules for parameter in module.parameters()]
         return [*_by_id(parameters).values()]
 
-    def _parameters_beside_optimizers(self) -> list[nn.Parameter]:
+    def _unoptimized_parameters(self) -> list[nn.Parameter]:
         """Return the parameters of trained models that get gradients but are in no optimizer.
 
         Clipping may use their gradients.
@@ -264,7 +273,7 @@ class Kept:
 
     def summed_parameters(self) -> list[nn.Parameter]:
         """Return all parameters whose gradients are summed over the batches of a step, unless they are frozen."""
-        return [*self.parameters(), *self._parameters_beside_optimizers()]
+        return [*self.parameters(), *self._unoptimized_parameters()]
 
     def derived_parameters(self) -> list[nn.Parameter]:
         """Return the parameters of models whose values the engine computes from other parameters."""
@@ -284,9 +293,15 @@ class Kept:
         of_modules = self.module_parameters()
         ids = [*map(id, of_modules.values())]
         names = dict(zip(reversed(ids), reversed(of_modules), strict=True))  # the first, if models share one
-        named = {name: of_modules[name] for name, its_id in zip(of_modules, ids, strict=True) if names[its_id] == name}
-        loose = [parameter for its_id, parameter in _by_id(self.parameters()).items() if its_id not in names]
-        return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)}
+        named = {
+            name: of_modules[name]
+            for name, parameter_id in zip(of_modules, ids, strict=True)
+            if names[parameter_id] == name
+        }
+        optimizer_only = [
+            parameter for parameter_id, parameter in _by_id(self.parameters()).items() if parameter_id not in names
+        ]
+        return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(optimizer_only)}
 
     def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """Yield the full name, the module and the name in that module of each buffer, also of one that is None."""
@@ -348,7 +363,7 @@ class Kept:
     def begin_loop(self) -> None:
         """Record at a loop's start which parameters are trained, how optimizers group them, and the buffers.
 
-        What the code of the steps changes in this setup (see `SETUP_KINDS`) belongs to the state.
+        `state_dict()` lacks this setup, so what the steps change in it is saved separately, by `extra_state`.
         """
         setup = self._setup(self.named_parameters())
         wide_dtypes = (torch.float64, torch.complex128)
@@ -385,11 +400,11 @@ class Kept:
         setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for name, parameter in named.items()}
         for number, optimizer in enumerate(self.optimizers):
             setup[GROUPS, str(number)] = [
-                [names[its_id] for its_id in map(id, group["params"])] for group in optimizer.param_groups
+                [names[parameter_id] for parameter_id in map(id, group["params"])] for group in optimizer.param_groups
             ]
-        for name, owner, own_name in self._all_buffers():
+        for name, owner, local_name in self._all_buffers():
             setup[BUFFERS, name] = _fingerprint(
-                owner._buffers[own_name], is_saved=own_name not in owner._non_persistent_buffers_set
+                owner._buffers[local_name], is_saved=local_name not in owner._non_persistent_buffers_set
             )
         return setup
 
@@ -403,16 +418,19 @@ class Kept:
         setup = self._setup(named)
         keys = sorted(key for key in self._changed_setup | self._differing_setup(setup) if key in setup)
         changes: dict[str, Any] = {
-            kind: {name: setup[kind, name] for its_kind, name in keys if its_kind == kind} for kind in SETUP_KINDS
+            kind: {name: setup[kind, name] for key_kind, name in keys if key_kind == kind} for kind in SETUP_KINDS
         }
-        buffers = {name: owner._buffers[own_name] for name, owner, own_name in self._all_buffers()}
+        buffers = {name: owner._buffers[local_name] for name, owner, local_name in self._all_buffers()}
         changes[BUFFERS] = {name: buffers[name] for name in changes[BUFFERS]}
-        changes[LOOSE] = [parameter.detach() for parameter in _loose_among(named)]
+        changes[LOOSE] = [parameter.detach() for parameter in _optimizer_only_parameters(named)]
         return changes if any(changes.values()) else None
 
     @torch.no_grad()
     def load_extra_state(self, state: Mapping[str, Any] | None) -> None:
-        """Load what `extra_state` has returned. Call this before `load`, as the objects' states may refer to it."""
+        """Restore what no `state_dict` contains: optimizer groups, `requires_grad`, buffers, model-less parameters.
+
+        `state` is a result of `extra_state`. Call this before `load`, as the objects' states may refer to it.
+        """
         if state is None:
             return
         named = self.named_parameters()
@@ -422,14 +440,14 @@ class Kept:
             )
         for name, is_trained in state[TRAINED].items():
             _parameter_named(named, name).requires_grad_(is_trained)
-        loose = _loose_among(self.named_parameters())
-        if len(loose) != len(state[LOOSE]):
+        optimizer_only = _optimizer_only_parameters(self.named_parameters())
+        if len(optimizer_only) != len(state[LOOSE]):
             why = (
                 f"the training has {len(state[LOOSE])} parameters that belong to no kept model, and this script "
-                f"{len(loose)}: create them before the loop, or make them part of a model"
+                f"{len(optimizer_only)}: create them before the loop, or make them part of a model"
             )
             raise ConfigError("job.keep", "parameters of optimizers", why)
-        for parameter, value in zip(loose, state[LOOSE], strict=True):
+        for parameter, value in zip(optimizer_only, state[LOOSE], strict=True):
             parameter.copy_(value)
         for name, owner, own_name in self._all_buffers():
             if name in state[BUFFERS]:
@@ -442,13 +460,13 @@ def _has_state(own_state: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
     return own_state.keys() == state.keys() and all(_is_same_tensor(own_state[key], state[key]) for key in state)
 
 
-def _is_same_tensor(own: Any, other: Any) -> bool:
+def _is_same_tensor(first: Any, second: Any) -> bool:
     """Return whether both values are unsharded tensors with the same dtype, shape and bytes."""
-    if not all(isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in (own, other)):
+    if not all(isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in (first, second)):
         return False
-    if (own.dtype, own.shape) != (other.dtype, other.shape):
+    if (first.dtype, first.shape) != (second.dtype, second.shape):
         return False
-    return torch.equal(flat(own).view(torch.uint8), flat(other).to(own.device).view(torch.uint8))
+    return torch.equal(flat(first).view(torch.uint8), flat(second).to(first.device).view(torch.uint8))
 
 
 def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None, models: Sequence[nn.Module]) -> None:
@@ -493,7 +511,7 @@ def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None
 
 
 def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
-    """Raise NotElastic for a model whose batches a worker can't compute by itself, and name the offending part.
+    """Raise NotElastic for a model that is wrapped in DDP or FSDP1, or has lazy or already sharded parameters.
 
     `takes_sharded`: the engine accepts sharded parameters.
     """

@@ -3,12 +3,12 @@
 DeepSpeed's own functions run; they find here the attributes that its engine would have set. These belong to the classes
 of parameters, so copies and pickles don't get them.
 
-Until `train()` or `prepare`, the model is whole. `torch.save` of a partitioned weight writes an empty tensor, as with
-DeepSpeed, and warns.
+Until `train()` or `prepare`, the model is unsharded. `torch.save` of a partitioned weight writes an empty tensor, as
+with DeepSpeed, and warns.
 
 With stage 3, `ds_id`, `ds_shape`, `ds_numel`, `ds_status` and `ds_tensor` exist from then on. All workers must call
 `safe_get_full_*` and `safe_set_full_*`; gradients exist after the step's last batch. `safe_get_local_*` and
-`safe_set_local_*` use this worker's flattened rows, whose number changes with the number of workers.
+`safe_set_local_*` use this worker's flattened local shard, whose size changes with the number of workers.
 """
 
 import weakref
@@ -149,19 +149,19 @@ def _whole(tensor: Any) -> torch.Tensor | None:
     """Return an unsharded float32 copy of a tensor, or None for None. For a sharded tensor this is a collective."""
     if tensor is None:
         return None
-    whole = cast(DTensor, tensor.detach()).full_tensor() if isinstance(tensor, DTensor) else tensor.detach()
-    return whole.to(torch.float32, copy=True)
+    unsharded = cast(DTensor, tensor.detach()).full_tensor() if isinstance(tensor, DTensor) else tensor.detach()
+    return unsharded.to(torch.float32, copy=True)
 
 
 def _set_whole(tensor: Any, value: torch.Tensor) -> None:
     """Copy an unsharded `value` into a tensor; a sharded tensor takes only this worker's local shard of it."""
     if tensor is None:
         raise ValueError("a gradient can be set only between the backward pass and the optimizer's step")
-    whole = value.detach().reshape(tensor.shape)
+    unsharded = value.detach().reshape(tensor.shape)
     if isinstance(tensor, DTensor):
-        local_shard_of(tensor).copy_(local_slice_of(whole, tensor))
+        local_shard_of(tensor).copy_(local_slice_of(unsharded, tensor))
     else:
-        tensor.detach().copy_(whole)
+        tensor.detach().copy_(unsharded)
 
 
 def show_parameters(model: nn.Module, engine: ShardedEngine) -> None:

@@ -163,17 +163,17 @@ class Probe:
 
     @cached_property
     def _shuffles(self) -> bool:
-        """Whether the script has a sampler that shuffles, which excuses updates that differ between two runs."""
+        """Whether the script has a sampler that shuffles, which may explain updates that differ between two runs."""
         data = self._torch.utils.data
-        drawing = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
+        random_samplers = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
         samplers = live_instances(data.Sampler)
-        return any(isinstance(sampler, drawing) or getattr(sampler, "shuffle", False) for sampler in samplers)
+        return any(isinstance(sampler, random_samplers) or getattr(sampler, "shuffle", False) for sampler in samplers)
 
 
 def _untested_sources_in_use() -> list[str]:
-    """Return the untested sources of the patches whose classes have instances.
+    """List the framework methods that elaswave rewrites, whose installed source is not one that it was tested with.
 
-    A trial says nothing about a framework that the script has only imported.
+    Only classes with live instances count: a trial says nothing about a framework that the script has only imported.
     """
     sources = []
     for patch in [patch for patch in in_use.values() if patch.untested_sources()]:

@@ -74,12 +74,12 @@ class SeededBatches:
         The first call searches for generators, and loads again if loading has made new ones.
         """
         if self._other_generators is None:  # searched this late, as `worker_init_fn` may make generators
-            others = OwnGenerators()
-            self._other_generators = others
+            other_generators = OwnGenerators()
+            self._other_generators = other_generators
             roots = {"dataset": self._dataset, "collate_fn": self._collate}
-            others.find(roots, self.attribute_generators)
+            other_generators.find(roots, self.attribute_generators)
             batch = self._load_seeded(position, load)
-            if not others.find(roots, self.attribute_generators):
+            if not other_generators.find(roots, self.attribute_generators):
                 return batch
         seed_all(self._seed, DATA, *position, script_generators=self.attribute_generators)
         with self._other_generators.seeded(self._seed, DATA, *position):
@@ -128,6 +128,10 @@ class Batches:
         stream_as_rank: AsRank = nullcontext,
         is_of_rank: bool = False,
     ) -> None:
+        """Give access by number to the batches of a script's DataLoader; see the class for the arguments.
+
+        Raises NotElastic for a loader whose batches can't be distributed among the workers.
+        """
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
             remedy = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
@@ -165,7 +169,7 @@ class Batches:
             raise no_batches_error(loader.dataset)
 
     def _open_stream(self) -> Any:
-        """Return the reader for iterable data: one that reads in lanes if possible, or else one that reads all."""
+        """Return the reader for iterable data: one that reads only this worker's shards if possible, or else all."""
         loader = self.loader
         if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
             return loader.dataset
@@ -228,11 +232,13 @@ class Batches:
         if self.stream:
             return None
         loader = self.loader
-        is_of_torch = type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
-        tells_size = is_of_torch or is_plain(loader.batch_sampler)
+        has_torch_samplers = (
+            type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
+        )
+        has_reliable_length = has_torch_samplers or is_plain(loader.batch_sampler)
         is_drawn = self._order is not None and self._order.epoch == epoch
         # Other samplers may decide anew each time how many batches there are; within an epoch, its order is needed.
-        if tells_size and not is_drawn and not 0 < needed.start < len(loader):
+        if has_reliable_length and not is_drawn and not 0 < needed.start < len(loader):
             return len(loader)
         return self._order_of(epoch).size(needed)
 
@@ -291,6 +297,7 @@ class Batches:
             Order.drawn(self.loader, self._seed, epoch).get(0)
 
     def get(self, position: BatchPosition) -> Any:
+        """Return the batch at an (epoch, number) position, and prefetch those that this worker needs next."""
         if self.stream:
             with self._stream_as_rank(0):
                 return self.stream.get(position)
@@ -328,16 +335,17 @@ class Batches:
 
         The script may have changed its sampler since the order was drawn.
         """
-        is_of_torch = type(self.loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
-        if self._order is None or (is_of_torch and type(self.loader.batch_sampler) is BatchSampler):
+        has_torch_sampler = type(self.loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
+        if self._order is None or (has_torch_sampler and type(self.loader.batch_sampler) is BatchSampler):
             return None
         return self._order.stored()
 
     def resume(self, state: Mapping[str, Any]) -> None:
-        """Resume from a saved state.
+        """Restore the epoch's sample order, or a stream's read positions (`bookmarks`), from a checkpoint's state.
 
-        A run keeps the way in which it reads a stream: the bookmarks of lanes are a mapping, and others a list. States
-        without `stream` are of iterable data that every worker read whole; with None, it has no bookmarks.
+        A resumed run reads a stream in the same way as before. Bookmarks are a mapping if it was read by groups of
+        shards (lanes), and otherwise a list. A state without `stream` is of data that every worker read entirely; with
+        None, it has no bookmarks.
         """
         self._has_stored_order = bool(state.get("order"))
         self._order = Order.from_stored(state["order"]) if self._has_stored_order else None
@@ -358,6 +366,7 @@ class Batches:
             self.stream.resume(bookmarks)
 
     def _order_of(self, epoch: int) -> Order:
+        """Return the sample order of an epoch, drawing it from the sampler unless it is the cached one."""
         if self._order is None or self._order.epoch != epoch:
             reordered = self._reordered(epoch)
             self._has_stored_order = False
@@ -384,16 +393,16 @@ class Batches:
     def _needs_new_processes(self, position: BatchPosition) -> bool:
         """Return whether the loader's processes must be started anew at a position.
 
-        Persistent ones must only in a new epoch, if the script has perhaps changed what they have a copy of.
+        With `persistent_workers`, that is only in a new epoch, if the data set or `collate_fn` may have changed.
         """
         loader = self.loader
-        is_new = position[0] != self._loaded_epoch
+        is_new_epoch = position[0] != self._loaded_epoch
         self._loaded_epoch = position[0]
-        if not loader.persistent_workers or not is_new:
+        if not loader.persistent_workers or not is_new_epoch:
             return not loader.persistent_workers
-        before = self._digest_of_copies
+        previous_digest = self._digest_of_copies
         self._digest_of_copies = digest_of({"data": loader.dataset, "collate_fn": loader.collate_fn})
-        return self._digest_of_copies != before
+        return self._digest_of_copies != previous_digest
 
 
 def _arrays_within(thing: Any, depth: int) -> Iterator[Any]:

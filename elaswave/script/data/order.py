@@ -113,7 +113,7 @@ class Order:
         return cls(epoch, batches, [batches[0], batches[len(batches) - 1]] if len(batches) else None)
 
     def stored(self) -> list[Any] | None:
-        """Return the order as tensors and plain values; None if it is drawn again in place of being stored."""
+        """Return the epoch's sample indices for a checkpoint; None if they can be recomputed from the seed."""
         batches = self._batches
         if not isinstance(batches, PackedBatches):
             return None
@@ -149,6 +149,7 @@ class LongOrder(Order):
         return None
 
     def size(self, needed: range) -> int:
+        """Return the epoch's number of batches if its end has been read, or else an estimate beyond `needed`."""
         self._read_up_to(needed.stop, forget_before=needed.start)
         if self._reader.has_ended:
             return self._start + len(self._window)
@@ -156,6 +157,7 @@ class LongOrder(Order):
         return max(self._reader.length or ENDLESS * max(1, len(needed)), needed.stop + 1)
 
     def get(self, number: int) -> Any | None:
+        """Return a batch's sample indices, or None after the epoch's end. Going back reads the sampler again."""
         if number < self._start:  # the script has gone back to an earlier step
             self._reader = self._reader.restarted()
             self._window = deque()
@@ -192,16 +194,18 @@ class SamplerReader:
         self._place: Callable[[], AbstractContextManager[None]] = nullcontext if is_of_rank else _without_ranks
         self._loader = loader
         self.epoch = epoch
-        of_script = getattr(loader.batch_sampler, "whole_batches", loader.batch_sampler)  # an adapter may split these
-        given = loader.sampler, of_script
+        batch_sampler = getattr(
+            loader.batch_sampler, "whole_batches", loader.batch_sampler
+        )  # an adapter may split these
+        given = loader.sampler, batch_sampler
         inner = [getattr(sampler, "sampler", None) for sampler in given]  # a batch sampler may contain a sampler
         samplers = [sampler for sampler in (*given, *inner) if sampler is not None]
-        attributes = [*generators_of([loader, *samplers])]
-        others = OwnGenerators()
-        others.find({"sampler": of_script}, attributes)
-        self._generators = [*GLOBAL_GENERATORS, *attributes, *others.keys]
-        seed_all(seed, DATA, epoch, script_generators=attributes)
-        with others.seeded(seed, DATA, epoch), self._place():
+        attribute_generators = [*generators_of([loader, *samplers])]
+        other_generators = OwnGenerators()
+        other_generators.find({"sampler": batch_sampler}, attribute_generators)
+        self._generators = [*GLOBAL_GENERATORS, *attribute_generators, *other_generators.keys]
+        seed_all(seed, DATA, epoch, script_generators=attribute_generators)
+        with other_generators.seeded(seed, DATA, epoch), self._place():
             for sampler in samplers:
                 if hasattr(sampler, "set_epoch") and not is_of_rank:
                     sampler.set_epoch(epoch)
@@ -220,14 +224,14 @@ class SamplerReader:
 
     def permuted(self) -> PermutedBatches | None:
         """Return all batches if they can be computed without reading the sampler; otherwise None."""
-        with self._drawing():
+        with self._sampler_rng_states():
             return permuted_batches(self._loader.batch_sampler)
 
     def read(self, indices: int) -> list[Any]:
         """Read and return the next batches, until they have so many indices or the sampler ends."""
         batches = list[Any]()
         count = 0
-        with self._drawing():
+        with self._sampler_rng_states():
             for batch in self._batches:
                 batches.append(batch)
                 count += length_of(batch) or 1
@@ -239,7 +243,7 @@ class SamplerReader:
         return batches
 
     @contextmanager
-    def _drawing(self) -> Iterator[None]:
+    def _sampler_rng_states(self) -> Iterator[None]:
         """Give the generators the states that the sampler has left them in, and restore the present ones afterwards."""
         with restoring(self._generators), self._place():
             for generator, state in zip(self._generators, self._states, strict=True):
@@ -257,14 +261,14 @@ def _without_ranks() -> Iterator[None]:
     is_initialized = torch.distributed.is_initialized
     reader = threading.current_thread()
 
-    def answer() -> bool:
+    def is_initialized_for_others() -> bool:
         if threading.current_thread() is not reader:
             return is_initialized()
         if this_worker.is_unedited:
             warn_once(log, HIDDEN_GROUP)
         return False
 
-    with assigned(torch.distributed, is_initialized=answer):
+    with assigned(torch.distributed, is_initialized=is_initialized_for_others):
         yield
 
 
@@ -275,8 +279,8 @@ def _may_show_ranks() -> bool:
     """
     if not torch.distributed.is_available():
         return False
-    plain = torch.distributed.distributed_c10d.is_initialized
-    return plain() or torch.distributed.is_initialized is not plain
+    torch_is_initialized = torch.distributed.distributed_c10d.is_initialized
+    return torch_is_initialized() or torch.distributed.is_initialized is not torch_is_initialized
 
 
 def _array_of(indices: list[Any]) -> np.ndarray:

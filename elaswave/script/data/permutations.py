@@ -2,7 +2,7 @@
 
 Going through a `RandomSampler` takes 40 bytes and half a microsecond for each sample; its permutation takes 4 bytes,
 and a tenth of the time. It depends on nothing but a generator's state, so it is computed once however often it is
-asked for. A small twin of each sampler shows that this release of its library draws as it is done here.
+asked for. A small copy of each sampler shows that this release of its library draws as it is done here.
 """
 
 import copy
@@ -103,16 +103,16 @@ def _generator_state_of(sampler: Any) -> bytes:
 
 
 def _draws_as_expected(sampler: Any) -> bool:
-    """Return whether a small twin of the sampler gives the permutation that is computed here."""
+    """Return whether a small copy of the sampler shuffles exactly as `_permutation_of` predicts."""
     generators = [torch.default_generator, *filter(None, [sampler.generator])]
     if torch.get_default_device().type != "cpu" or generators[-1].device.type != "cpu":
         return False
-    twin = copy.copy(sampler)
-    twin.data_source = range(TWIN_SAMPLES)
+    small_copy = copy.copy(sampler)
+    small_copy.data_source = range(TWIN_SAMPLES)
     with restoring(generators):
-        expected = _permutation_of(_generator_state_of(twin), TWIN_SAMPLES).tolist()
+        expected = _permutation_of(_generator_state_of(small_copy), TWIN_SAMPLES).tolist()
     with restoring(generators):
-        return list(twin) == expected
+        return list(small_copy) == expected
 
 
 def _permutation_of(generator_state: bytes, num_samples: int) -> np.ndarray:

@@ -57,20 +57,20 @@ LACKS_EPOCHS = (
 
 
 def compared(data: RankData) -> RankData:
-    """Return `data` with `has_indices`, `are_alike` and `digest` set, from the first batches of ranks 0 and 1.
+    """Probe the loaders of ranks 0 and 1, and return `data` with `has_indices`, `are_alike` and `digest` set.
 
     Raises NotElastic if a rank's loader doesn't repeat its first batch.
     """
-    loader = _made(data, 0)
+    loader = _make_loader_for_rank(data, 0)
     data = replace(data, has_indices=_has_indices(loader))
-    digest = _first_digest(data, loader, 0)
-    are_alike = digest == _first_digest(data, _made(data, 1), 1)
-    if not are_alike and digest != _first_digest(data, _made(data, 0), 0):
+    digest = _first_batch_digest(data, loader, 0)
+    are_alike = digest == _first_batch_digest(data, _make_loader_for_rank(data, 1), 1)
+    if not are_alike and digest != _first_batch_digest(data, _make_loader_for_rank(data, 0), 0):
         raise NotElastic("the training loader", type(data.own_loader).__name__, *UNREPEATABLE)
     return replace(data, are_alike=are_alike, digest=digest)
 
 
-def _made(data: RankData, rank: int) -> Any:
+def _make_loader_for_rank(data: RankData, rank: int) -> Any:
     """Make a new loader as the script would on `rank`, and leave the global random generators unchanged."""
     with restoring(GLOBAL_GENERATORS), data.as_rank(rank):
         return data.make()
@@ -83,7 +83,7 @@ def _has_indices(loader: Any) -> bool:
     return loader.batch_sampler is not None and type(loader).__len__ is DataLoader.__len__
 
 
-def _first_digest(data: RankData, loader: Any, rank: int, seed: int = 0, epoch: int = 0) -> str:
+def _first_batch_digest(data: RankData, loader: Any, rank: int, seed: int = 0, epoch: int = 0) -> str:
     with restoring(GLOBAL_GENERATORS), closing(RankReader(data, loader, rank, seed)) as reader:
         return digest_with_objects(reader.get((epoch, 0)))
 
@@ -99,6 +99,7 @@ class RankReader:
     def __init__(
         self, data: RankData, loader: Any, rank: int, seed: int, per_step: int = 1, upcoming: Upcoming | None = None
     ) -> None:
+        """Choose how to read one rank's loader: by index if it has a batch sampler, and otherwise in order."""
         self._data = data
         self._as_rank = partial(data.as_rank, rank)
         self._set_epoch = partial(data.set_epoch, loader)
@@ -123,15 +124,16 @@ class RankReader:
             if self.stream is None:
                 self._begin_epoch(epoch)
                 return self._indexed.size(epoch, needed) or 0
-            told = self._data.length or ENDLESS * max(1, len(needed))
-            if not needed or needed.start >= told:
-                return told
-            known = needed.start + self.stream.num_left(
-                (epoch, needed.start), min(len(needed) + 1, told - needed.start)
+            declared_size = self._data.length or ENDLESS * max(1, len(needed))
+            if not needed or needed.start >= declared_size:
+                return declared_size
+            batches_seen = needed.start + self.stream.num_left(
+                (epoch, needed.start), min(len(needed) + 1, declared_size - needed.start)
             )
-        return known if known <= needed.stop else told
+        return batches_seen if batches_seen <= needed.stop else declared_size
 
     def get(self, position: BatchPosition) -> Any:
+        """Return a batch of this rank's loader by (epoch, number); raise an error if the loader ends before it."""
         self.idle_steps = 0
         epoch, number = position
         with self._as_rank():
@@ -158,6 +160,7 @@ class InterleavedRanks(Stream):
     is_read_by_all = False
 
     def __init__(self, data: RankData, seed: int, upcoming: Upcoming, per_step: int) -> None:
+        """Set up the round-robin reading of the ranks' loaders; each is opened when its first batch is needed."""
         super().__init__()
         self._data = data
         self._seed = seed
@@ -173,6 +176,7 @@ class InterleavedRanks(Stream):
         self.bookmarks = {}
 
     def size(self, epoch: int, needed: range) -> int | None:
+        """Return an epoch's number of batches over all ranks, judged by one rank's loader; None if it has no end."""
         if self._data.repeats:
             return None
         ranks = self._data.ranks
@@ -193,6 +197,10 @@ class InterleavedRanks(Stream):
                 reader.stream.begin_step((position[0], position[1] // self._data.ranks), keeps_last=keeps_last)
 
     def get(self, position: BatchPosition) -> Any:
+        """Return global batch `n` of an epoch, which is batch `n // ranks` of the loader of rank `n % ranks`.
+
+        It warns if a loader that was rebuilt after a failure may give other batches than the original.
+        """
         epoch = position[0]
         number, rank = divmod(position[1], self._data.ranks)
         if self._is_in_steps:  # a replay needs only some batch
@@ -213,27 +221,33 @@ class InterleavedRanks(Stream):
     def _warn_of_unread_epochs(self, epoch: int, rank: int) -> None:
         """Warn if a loader's batches depend on its earlier iterations, which only the failed worker has made."""
         if epoch and not self.bookmarks.get(str(rank)):
-            first_digest = partial(_first_digest, self._data, _made(self._data, rank), rank, self._seed, epoch)
+            first_digest = partial(
+                _first_batch_digest, self._data, _make_loader_for_rank(self._data, rank), rank, self._seed, epoch
+            )
             if first_digest() != first_digest():  # two iterations over the same loader
                 worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
 
     def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
-        """Warn, once, if a loader that is made now begins this epoch otherwise than the one that the script holds."""
+        """Warn, once, if a rebuilt loader has another first batch in this epoch than the one that the script holds.
+
+        The script has then changed its loader, and the loader that is rebuilt for `other_rank` lacks that change.
+        """
         data = self._data
-        first_digest = partial(_first_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
+        first_digest = partial(_first_batch_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
         if self._own_beginning[0] != epoch:
             if data.reads_own and (reader := self._readers.pop(data.own_rank, None)) is not None:
                 reader.close()  # a loader may allow only one iteration at a time
             self._own_beginning = epoch, first_digest(data.own_loader)
         self._compared_epoch = epoch
-        if first_digest(_made(data, data.own_rank)) != self._own_beginning[1]:
+        if first_digest(_make_loader_for_rank(data, data.own_rank)) != self._own_beginning[1]:
             self._compared_epoch = float("inf")  # never compare again
             worker_log.warning(HAS_CHANGED.format(rank=other_rank, epoch=epoch))
 
     def _reader_of(self, rank: int) -> RankReader:
+        """Return the reader of a rank's loader; on first use, create it at that rank's last saved read position."""
         data = self._data
         if rank not in self._readers:
-            loader = data.own_loader if self._is_own(rank) else _made(data, rank)
+            loader = data.own_loader if self._is_own(rank) else _make_loader_for_rank(data, rank)
             upcoming = partial(self._upcoming_of, rank)
             reader = self._readers[rank] = RankReader(
                 data, loader, rank, self._seed, self._per_step // data.ranks, upcoming
@@ -255,13 +269,13 @@ class InterleavedRanks(Stream):
                 yield epoch, number // ranks
 
     def report(self, *, is_first: bool = True) -> Any:
-        """Return where this worker has found the epoch's end, and new bookmarks of the ranks that it reads."""
+        """Return where this worker has found the epoch's end, and new read positions of the ranks that it reads."""
         streams = {rank: reader.stream for rank, reader in self._readers.items() if not reader.idle_steps}
         bookmarks = {str(rank): stream and stream.report() for rank, stream in streams.items()}
         return [self._last_round, {rank: bookmark for rank, bookmark in bookmarks.items() if bookmark}]
 
     def learn(self, reports: Sequence[Any]) -> None:
-        """Keep each rank's last two bookmarks. Raises NotElastic if the ranks' epochs end at different batches."""
+        """Keep each rank's last two read positions. Raises NotElastic if the ranks' epochs differ in length."""
         if len({last_round for last_round, _ in reports}) > 1:
             raise NotElastic("the training loader", type(self._data.own_loader).__name__, *UNEVEN)
         if newest := {rank: bookmark for _, bookmarks in reports for rank, bookmark in bookmarks.items()}:

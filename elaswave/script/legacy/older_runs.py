@@ -59,7 +59,7 @@ def _planned_in(path: Path) -> int | None:
 def check_step_size(
     member: "Member", data: "LoopData", state: Mapping[str, Any] | None, workers: int, *, informs_user: bool
 ) -> None:
-    """Refuse or warn if the steps may have another size than in a run that showed scripts a world size of 1.
+    """Refuse or warn if the global batch size may differ from that of a checkpoint of an earlier release.
 
     This follows the job's search for a checkpoint of its own, whose `state` is None if it has found none. `workers` is
     the script's world size. The framework has counted its steps, so their size is fixed.
@@ -67,19 +67,21 @@ def check_step_size(
     if workers == 1:
         return
     loader = data.batches.loader
-    asked = batch_size_of(loader)
-    sizes = [] if asked is None or data.batches.stream else undivided(asked, workers)
-    other_sizes = cache(partial(sizes_by_identity, loader, [size for size in sizes if size != asked], data.seed))
+    requested_size = batch_size_of(loader)
+    sizes = [] if requested_size is None or data.batches.stream else undivided(requested_size, workers)
+    other_sizes = cache(
+        partial(sizes_by_identity, loader, [size for size in sizes if size != requested_size], data.seed)
+    )
     if state is None:
-        _tell_of_passed_checkpoint(member, other_sizes, informs_user=informs_user)
+        _warn_of_skipped_checkpoint(member, other_sizes, informs_user=informs_user)
     elif corrections.saw_one_process(state, workers):
         _check_resumed(member, data, state, other_sizes, informs_user=informs_user)
 
 
-def _tell_of_passed_checkpoint(
+def _warn_of_skipped_checkpoint(
     member: "Member", other_sizes: Callable[[], Mapping[str, int]], *, informs_user: bool
 ) -> None:
-    """Warn if `auto` has passed over a checkpoint that has the same data in batches of another size.
+    """Warn if `checkpoint.resume=auto` has skipped a checkpoint that has the same data with another batch size.
 
     `auto` takes it for that of another training, which it may be.
     """
@@ -103,14 +105,14 @@ def _check_resumed(
     """Raise ConfigError if the resumed checkpoint has had another batch size, and warn if the step size is in doubt."""
     folder = member.checkpoints.origin
     assert folder is not None
-    asked = batch_size_of(data.batches.loader)
+    requested_size = batch_size_of(data.batches.loader)
     identity = read_manifest(folder).corpus
     has_same_batches = identity == member.data_identity and not data.batches.stream
     if not has_same_batches and (size := other_sizes().get(identity)):
-        raise ConfigError("DataLoader.batch_size", asked, OTHER_SIZE.format(folder=folder, size=size))
+        raise ConfigError("DataLoader.batch_size", requested_size, OTHER_SIZE.format(folder=folder, size=size))
     if not informs_user:
         return
     if not has_same_batches:
-        log.warning(corrections.unknown_size(asked))
+        log.warning(corrections.unknown_size(requested_size))
     if state["per_step"] > data.request.batches_per_step:
         log.warning(OTHER_ACCUMULATION.format(now=data.request.batches_per_step, before=state["per_step"]))

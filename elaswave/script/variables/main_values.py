@@ -101,7 +101,7 @@ class MainValues:
             self._take_over()
 
     def begin_step(self) -> None:
-        """Confirm the last report, which all workers have got when a step begins.
+        """Mark the main worker's last report of changed variables as delivered: all have it when a step begins.
 
         Until then, a failure may have hidden the report from some workers.
         """
@@ -116,7 +116,10 @@ class MainValues:
         return variables_among(self._script_roots()) | {**self._held}
 
     def _begin(self) -> None:
-        """Take the baseline, and find the callbacks and other objects of the script that only libraries hold."""
+        """Record the initial values of the script's variables, and find its objects that only libraries hold.
+
+        Such objects, as callbacks, are watched for changes, too.
+        """
         self._watch.kept = self._kept_ids()
         self._on_device.add(copy_on_devices(self._watch.scan(self._roots())))
         numbers = Counter[str]()
@@ -151,7 +154,7 @@ class MainValues:
             return
         scan = self._watch.scan(self._roots(), is_limited=is_limited)
         scan.changes = {path: change for path, change in scan.changes.items() if not (change and change.is_probe)}
-        self._disown(scan)
+        self._unmark_locally_changed(scan)
         if not self._is_asked:
             self._omit(scan, self._changed_by_all(scan))
         (self._changed if self._is_asked else self._changed_early).update(scan.changes)
@@ -164,8 +167,8 @@ class MainValues:
             self._omit(scan, [*scan.changes])
             self._on_device.add(copy_on_devices(scan))
 
-    def _disown(self, scan: Scan) -> None:
-        """Stop counting the paths that this worker has changed as the main worker's.
+    def _unmark_locally_changed(self, scan: Scan) -> None:
+        """Remove the variables that this worker has changed itself from those that only the main worker changes.
 
         A new container has none of the main worker's entries, so their paths go, too.
         """
@@ -177,7 +180,7 @@ class MainValues:
             self._unremarkable.update(scan.too_large)
         records = self._outbox.committed.records
         containers = [path for path in changed if path in records and records[path].entries]
-        if replaced := tuple(f"{path}[" for path in containers if not _has_kept_keys(scan.nodes.get(path))):
+        if replaced := tuple(f"{path}[" for path in containers if not _is_same_dict(scan.nodes.get(path))):
             self._of_main = {path for path in self._of_main if not path.startswith(replaced)}
 
     def _changed_by_all(self, scan: Scan) -> list[str]:
@@ -197,7 +200,7 @@ class MainValues:
         return [path for path, change in scan.changes.items() if not is_needed(path, change)]
 
     def _omit(self, scan: Scan, paths: Iterable[str]) -> None:
-        """Take these paths out of a scan's changes, and make their nodes report in full at their next change."""
+        """Drop these variables from a scan's changes; as they aren't sent, their next change is reported in full."""
         for path in paths:
             del scan.changes[path]
             scan.too_large.pop(path, None)
@@ -208,7 +211,7 @@ class MainValues:
         """Leave out the large values that each step binds anew, as they are probably batches."""
         for path in self._last_changed & scan.changes.keys():
             change = scan.changes[path]
-            if change is not None and change.size > REBOUND_BYTES_MAX and _is_passing(scan.nodes.get(path), scan):
+            if change is not None and change.size > REBOUND_BYTES_MAX and _is_short_lived(scan.nodes.get(path), scan):
                 scan.nodes[path].forget()
                 scan.nodes[path].leave_out(scan)
 
@@ -238,9 +241,10 @@ class MainValues:
             worker_log.warning(f"the new main worker has {names} as of one step earlier, being on a device; {REMEDY}")
 
     def report(self) -> dict[str, Any]:
-        """Return what the main worker has changed since the script asked, in a form for JSON; empty on other workers.
+        """Return the variables that the main worker has changed since the script checked `is_main`, as JSON data.
 
-        Call it between two steps.
+        The result is empty on other workers. They keep it in case one of them becomes the main worker. Call this
+        between two steps.
         """
         if self._reported is not None or not (self._is_asked or self._callbacks or self._on_device.is_busy):
             return self._report
@@ -335,12 +339,12 @@ def _may_be_callback(thing: Any) -> bool:
     return is_of_script(module_of(type(thing))) and not issubclass(type(thing), torch.nn.Module)
 
 
-def _has_kept_keys(node: Node | None) -> bool:
+def _is_same_dict(node: Node | None) -> bool:
     """Return whether a node's container is still the same dict, changed in place."""
     return node is not None and node.is_lasting and issubclass(node.kind, dict)
 
 
-def _is_passing(node: Node | None, scan: Scan) -> bool:
+def _is_short_lived(node: Node | None, scan: Scan) -> bool:
     """Return whether a node's object is short-lived: it doesn't last, and no container collects it."""
     return node is not None and not (node.is_lasting or node.parent.collects(scan))
 

@@ -36,15 +36,15 @@ NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be 
 
 
 class Script:
-    """One training's access to the script's variables, to put them back, compare them, store them and restore them.
+    """One training's access to the script's variables, to undo their changes, and to compare, store and restore them.
 
     Attributes:
         is_explicit: no frame of the script is read.
         loader: the loader of the present loop.
         is_batchwise: the script is in a loop that gets a step's batches one by one, from a prepared loader.
         shown_rows: numbers of the rows of which the script has seen a batch in this step.
-        undo_of_step: the snapshot from the start of a step that is offered again if a member fails in it.
-        moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
+        undo_of_step: the snapshot from the start of a step that is repeated if a worker fails in it.
+        moved_iterators: by id, the paths of iterators that such a script has advanced in code that was undone.
     """
 
     def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
@@ -116,7 +116,7 @@ class Script:
             return dict(self._left_roots)
         return {} if self._is_off else roots_of_script() | {"job.steps(loader)": self.loader}
 
-    def _undone_roots(self) -> dict[str, Any]:
+    def _snapshot_roots(self) -> dict[str, Any]:
         """Return the roots of all that an undo covers: the script's variables, and objects that a framework holds."""
         return {} if self._is_off else self._roots() | self._held_by_framework
 
@@ -125,20 +125,22 @@ class Script:
         return iter(()) if self.is_explicit else frames_above(2)
 
     def _kept_ids(self) -> set[int]:
-        """Return the ids of the objects whose contents new workers get with the state."""
+        """Return the ids of the weights, optimizers and other objects that new workers get with the training state."""
         kept = self._kept
-        whole = [
-            thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
+        fully_saved = [
+            thing.values if isinstance(thing, KeptValues) else thing
+            for thing in kept.objects
+            if not _may_have_unsaved_values(thing)
         ]
         optimizers = [part for thing in kept.optimizers for part in (thing, getattr(thing, "state", thing))]
-        return {*map(id, (*kept.tree.tensors(), *kept.parameters(), *optimizers, *whole))}
+        return {*map(id, (*kept.tree.tensors(), *kept.parameters(), *optimizers, *fully_saved))}
 
     def small_values(self, read_max: int) -> Values:
         """Read the script's values quickly, with only a sample of each array above `read_max` bytes."""
         return self.changes.small_values(self._roots(), self._kept_ids(), read_max)
 
     def reachable_objects(self) -> Iterator[Reached]:
-        return objects_of_script(self._undone_roots(), self._kept_ids())
+        return objects_of_script(self._snapshot_roots(), self._kept_ids())
 
     def note_answer(self, is_main: bool) -> bool:
         """Note that the script has asked whether this is the main worker, and return the answer `is_main`."""
@@ -160,12 +162,12 @@ class Script:
         layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
         left_out = self._kept_ids() | {id(layer._parameters) for _, layer in layers}
         # Between two batches that a script gets one by one, a scheduler may set a rate, and that rate stays.
-        undo = Undo(self._undone_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
+        undo = Undo(self._snapshot_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
         if self.is_batchwise:
             undo.note_iterators()
         return undo
 
-    def _put_back(self, undo: Undo) -> list[str]:
+    def _restore_snapshot(self, undo: Undo) -> list[str]:
         """Set the variables back to a snapshot, note iterators that have advanced, and return the changed paths."""
         paths = undo.put_back()
         self.moved_iterators |= undo.moved_iterators()
@@ -173,7 +175,7 @@ class Script:
 
     def watch_iterators(self) -> Callable[[], bool]:
         """Return a function that tells whether an iterator of the script has advanced since this call."""
-        held = Undo(self._undone_roots(), self._kept_ids(), copied_max=0).iterators()
+        held = Undo(self._snapshot_roots(), self._kept_ids(), copied_max=0).iterators()
         positions = [(iterator, position_of(iterator)) for _, iterator in held]
         return lambda: any(position_of(iterator) != position for iterator, position in positions)
 
@@ -195,9 +197,9 @@ class Script:
         """
         self.main_values.begin_step()
         self.changes.resumed_arrays.clear()
-        self._show_anew(row_size)
+        self._reset_seen_batches(row_size)
 
-    def _show_anew(self, row_size: int) -> None:
+    def _reset_seen_batches(self, row_size: int) -> None:
         """Forget which batches the script has seen in this pass, and let it see one of each `row_size` from here on."""
         self._row_size = row_size
         self.shown_rows.clear()
@@ -208,18 +210,19 @@ class Script:
         self._before_pass = self.snapshot()
 
     def undo_pass(self, row_size: int) -> None:
-        """Undo a pass whose batches have got wrong values, so that the script sees those of the next pass instead.
+        """Undo the script's changes in a loop over a step's batches, which must run again as its results were wrong.
 
-        Does nothing without `snapshot_before_pass`.
+        Does nothing without `snapshot_before_pass`. The changes of only one in `row_size` batches will count in the
+        next loop.
         """
         if self._before_pass is None:
             return
         self._before_batch = None
-        self._show_anew(row_size)
+        self._reset_seen_batches(row_size)
         if self.is_batchwise:
             self._before_iteration = self._before_pass
         else:
-            self._put_back(self._before_pass)
+            self._restore_snapshot(self._before_pass)
 
     def forget_pass(self) -> None:
         self._before_pass = None
@@ -241,11 +244,11 @@ class Script:
             self._before_batch = self.snapshot()
 
     def end_iteration(self) -> None:
-        """Put back this iteration's snapshot, if any, when a script that gets batches one by one asks for the next."""
+        """Restore this iteration's snapshot, if any, when a script that gets batches one by one asks for the next."""
         undo = self._before_iteration
         self._before_iteration = None
         if undo is not None:
-            self._put_back(undo)
+            self._restore_snapshot(undo)
 
     @property
     def will_put_back(self) -> bool:
@@ -254,18 +257,18 @@ class Script:
 
     @contextmanager
     def lasting(self) -> Iterator[None]:
-        """Let the changes in this context stay, also within a batch that is to leave no trace."""
+        """Exempt the changes in this context from the undo of the present batch; its other changes are still undone."""
         if self._before_batch is None:
             yield
             return
-        of_batch = [(part, before, part.read()) for part, before in self._before_batch.changed_parts()]
+        batch_changes = [(part, before, part.read()) for part, before in self._before_batch.changed_parts()]
         self._before_batch = None
         yield
-        of_batch = [(part, before, after) for part, before, after in of_batch if part.holds(after)]
-        for part, before, _ in of_batch:
+        batch_changes = [(part, before, after) for part, before, after in batch_changes if part.holds(after)]
+        for part, before, _ in batch_changes:
             part.write(before)
         self._before_batch = self.snapshot()
-        for part, _, after in of_batch:
+        for part, _, after in batch_changes:
             part.write(after)
 
     def carried_values(self) -> list[str]:
@@ -279,21 +282,21 @@ class Script:
         """Undo what the script has changed in a batch with a snapshot, and return the changed paths."""
         undo = self._before_batch
         self._before_batch = None
-        return [] if undo is None else self._put_back(undo)
+        return [] if undo is None else self._restore_snapshot(undo)
 
     def snapshot_before_step(self) -> None:
-        """Take a snapshot of the variables before a step that is offered again if a member fails in it."""
+        """Take a snapshot of the variables before a step that is repeated if a worker fails in it."""
         self.undo_of_step = self.snapshot(is_of_step=True)
 
     def end_step(self, *, is_offered_again: bool) -> None:
-        """Drop a step's snapshot when its code has run; if the step is offered again, first put its changes back.
+        """Drop the snapshot of the script's variables after a step; first restore it if the step will be repeated.
 
-        Warns of changes that can't be put back.
+        Warns of changes that can't be undone.
         """
         undo = self.undo_of_step
         self.undo_of_step = None
         if is_offered_again and undo is not None:
-            self._put_back(undo)
+            self._restore_snapshot(undo)
             if paths := undo.too_large():
                 worker_log.warning(
                     f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
@@ -307,9 +310,9 @@ class Script:
             self._iterators = [iterator for _, iterator in self.undo_of_step.iterators()]
 
     def can_repeat_steps(self) -> bool:
-        """Return whether the script's steps can be undone and repeated. Call it behind a step.
+        """Return whether the script's steps can be undone and repeated. Call it after a step.
 
-        It is false for good once a step has changed something that can't be put back, and false for a step that has a
+        It is false for good once a step has changed something that can't be restored, and false for a step that has a
         new iterator.
         """
         positions = {id(iterator): position_of(iterator) for iterator in self._iterators}
@@ -322,7 +325,7 @@ class Script:
         return self._can_repeat_steps and positions.keys() <= before.keys()
 
     def note_forward(self, *, is_in_next_step: bool) -> None:
-        """Keep the variables as a finished step has left them, as a recovery is about to compute that step again.
+        """Snapshot the script's variables after a finished step, as a recovery is about to compute that step again.
 
         `go_forward` sets them afterwards. `is_in_next_step`: the script has gone on to the following step. Only a
         worker that has run the step keeps them.
@@ -333,14 +336,14 @@ class Script:
             self._after_step = self.undo_of_step if is_in_next_step else self.snapshot(is_of_step=True)
 
     def go_back(self, undo: Undo | None) -> None:
-        """Put the variables back to `undo`, the snapshot from the start of an earlier step that is to be repeated.
+        """Restore the variables to `undo`, the snapshot from the start of an earlier step that is to be repeated.
 
         Within a step, that happens only when the step's code has run.
         """
         if self.undo_of_step is not None:
             self.undo_of_step = undo
         elif undo is not None:
-            self._put_back(undo)
+            self._restore_snapshot(undo)
 
     def go_forward(self) -> None:
         """Set the variables to what `note_forward` has kept, after the step has been computed again."""
@@ -350,7 +353,7 @@ class Script:
             undo.put_back()
 
     def return_to_step(self) -> None:
-        """Put the variables back to the start of the step, for a last checkpoint.
+        """Restore the variables to the start of the step, for a last checkpoint.
 
         This also works if an error has left the script's functions.
         """
@@ -393,7 +396,7 @@ class Script:
             self.main_values.load(of_main)
 
     def _as_compared(self, own_paths: Collection[str]) -> list[str]:
-        """Return paths of a rank's own values as a comparison names them: it finds held objects through a framework."""
+        """Rename paths that begin at a framework's object, such as a callback, to those that `Changes.compare` uses."""
         present = self.small_values(0).by_path if own_paths and self._held_by_framework else {}
         first_paths = {id(value.thing): path for path, value in reversed(present.items())}
         names = {name: first_paths.get(id(thing), name) for name, thing in self._held_by_framework.items()}
@@ -421,7 +424,7 @@ class Script:
             older_checkpoints.restore(stored, self._roots(), tells=tells)
 
 
-def _has_more(kept: Any) -> bool:
+def _may_have_unsaved_values(kept: Any) -> bool:
     """Return whether an object given to `job.keep` may hold values of the script that its saved state lacks."""
     is_filled = isinstance(kept, FILLED_BY_SCRIPTS) and not isinstance(kept, CONTAINERS)
     return is_filled or is_of_script(module_of(type(kept)))

@@ -55,16 +55,16 @@ def asking_place() -> CallSite:
     plain `for`.
     """
     LOOP_INSPECTION.check()
-    place = list[tuple[CodeType, int]]()
+    call_site = list[tuple[CodeType, int]]()
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if not is_of_product(module) and module != "contextlib":
-            place.append((frame.f_code, instruction_of(frame)))
+            call_site.append((frame.f_code, instruction_of(frame)))
             if not frame.f_code.co_flags & inspect.CO_GENERATOR:
                 break
         frame = frame.f_back
-    return tuple(place)
+    return tuple(call_site)
 
 
 def is_plain_for(place: CallSite) -> bool:
@@ -110,7 +110,11 @@ def read_stacks() -> Stacks | None:
 
 
 def _add_operand(value: Any, stacks: Stacks, depth: int) -> None:
-    """Add a value of a stack to `stacks`: as a counter or wrapper with its sources, or else to the `others`."""
+    """Sort one value of the interpreter's stack into `stacks`, so that a replay can fast-forward loop counters.
+
+    A counting iterator, such as that of a `range`, goes to `counters`. The iterators within a wrapper such as `zip` are
+    added in turn, up to `depth` levels. All other values go to `others`.
+    """
     sources = _sources_of(value) if depth else None
     if sources is None:
         stacks.others.append(value)

@@ -70,14 +70,14 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
     for path, value in by_path.items():
         thing = value.thing
         holder = value.holder
-        is_inside_library = holder is not None and holder.path in of_library and not _is_of_training(thing)
+        is_inside_library = holder is not None and holder.path in of_library and not _affects_training(thing)
         if is_inside_library or (has_framework and _module_name_of(thing).startswith(FRAMEWORKS)):
             of_library.add(path)
             continue
         is_in_loader = holder is not None and holder.path in of_library and issubclass(type(holder.thing), LOADING)
         if is_in_loader and first_paths.get(id(thing), path) != path:
             continue  # a framework makes a loader for each evaluation, of a data set that counts elsewhere
-        if is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
+        if is_named_in(OF_PROCESS, type(thing)) and not _affects_training(thing):
             of_library.add(path)
         kinds.add(type(thing))
         if holder is None:
@@ -92,7 +92,7 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
                 value.digest if issubclass(type(holder.thing), tuple) else "data"
             )  # an entry that can't be set
         elif id(thing) in present.left_out:
-            structure[path] = "kept", id(thing), _hooks_of(thing), _beside_state(thing, seen)
+            structure[path] = "kept", id(thing), _hooks_of(thing), _form_outside_state_dict(thing, seen)
         elif first_paths.get(id(thing), path) != path:
             structure[path] = "same as", first_paths[id(thing)]
         elif type(thing) in DATA_CONTAINERS and _is_data(thing, present.left_out):
@@ -104,10 +104,11 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
 
 
 def forms_of_operands(operands: Iterable[Any], present: Values) -> list[Any]:
-    """Return the structure of what running functions hold on their stacks, as `structure_of` does for variables.
+    """Return comparable summaries of the objects on the interpreter's stack, to notice whether steps change them.
 
-    An object counts by its path, if it has one. A number, an array or an entry doesn't: a skip may bind its path anew,
-    and the function would go on with the old object.
+    A replay may skip steps only if these stay equal. An object that a variable leads to is summarized by that
+    variable's path. Numbers, arrays and entries are not: a skip may rebind their path, and the running function would
+    go on with the old object.
     """
     by_path = reversed(present.by_path.items())
     paths = {id(value.thing): path for path, value in by_path if type(value.name) is not objects.Key}
@@ -137,7 +138,7 @@ def _module_name_of(thing: Any) -> str:
     return thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else module_of(type(thing))
 
 
-def _is_of_training(thing: Any) -> bool:
+def _affects_training(thing: Any) -> bool:
     """Return whether an object counts whichever library holds it: it is the script's, a torch module or a data set."""
     return is_of_script(_module_name_of(thing)) or issubclass(type(thing), (torch.nn.Module, Dataset))
 
@@ -252,8 +253,8 @@ def _modules_of(model: torch.nn.Module) -> int:
     return hash(tuple(forms))
 
 
-def _beside_state(kept: Any, seen: Seen) -> Any:
-    """Return a comparable form of what a kept object holds beside its saved state, to notice changes of that.
+def _form_outside_state_dict(kept: Any, seen: Seen) -> Any:
+    """Return a comparable summary of what an object given to `job.keep` holds outside of its `state_dict()`.
 
     That is a tensor's attributes, an optimizer's parameters, or any other object's functions.
     """
@@ -285,7 +286,7 @@ def _module_of_function(function: Any) -> Any:
 
 
 def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
-    """Return a comparable form of the state of an object that values can't restore.
+    """Return a comparable summary of an opaque object, such as an iterator, to notice whether steps change it.
 
     An object that can't be seen into gets a new number each time, and so counts as changed.
     """

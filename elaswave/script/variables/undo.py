@@ -1,4 +1,4 @@
-"""Put back what the script holds, after code that must leave no trace: a batch or a step that runs a second time."""
+"""Restore the script's variables, after code that must leave no trace: a batch or a step that runs a second time."""
 
 import random
 import types
@@ -95,7 +95,10 @@ class Part(NamedTuple):
         return _are_equal(self.holder, value) if isinstance(self.holder, ARRAYS) else not _differ(value, self.read())
 
     def write(self, value: Any) -> None:
-        """Set a value that `read` has returned. A variable of a running function can't be removed, and stays."""
+        """Set this attribute, entry or array content to a value from `read`; `ABSENT` removes an attribute or entry.
+
+        A local variable of a running function can't be removed, and stays.
+        """
         _, holder, name = self
         if self.holds(value):
             return
@@ -112,7 +115,7 @@ class Part(NamedTuple):
 
 
 class Undo:
-    """A snapshot of what the script holds, which can be put back. Of a long container, only which objects are in it."""
+    """A snapshot of what the script holds, which can be restored. Of a long container, only which objects are in it."""
 
     def __init__(
         self,
@@ -127,7 +130,7 @@ class Undo:
         Args:
             roots: the script's modules and running functions.
             left_out: ids of the objects to skip.
-            copied_max: the most bytes of tensors and arrays to copy; further ones can't be put back.
+            copied_max: the most bytes of tensors and arrays to copy; further ones can't be restored.
             has_training_state: also include objects of libraries that have a `state_dict()`, such as schedulers.
         """
         self.roots = roots
@@ -144,10 +147,10 @@ class Undo:
         self._inner = set[int]()  # ids of the copied objects of libraries, and of the objects in them
         seen = {*left_out}
         while roots:  # the objects of libraries come last, so that they take no room from the script's own
-            roots = self._plain_among(self._note_all(roots, seen))
+            roots = self._copyable_among(self._snapshot_reachable(roots, seen))
             seen.difference_update(map(id, roots.values()))
 
-    def _note_all(self, roots: Roots, seen: set[int]) -> list[Reached]:
+    def _snapshot_reachable(self, roots: Roots, seen: set[int]) -> list[Reached]:
         """Add all that `roots` lead to to the snapshot; return the objects of libraries at which the walk has stopped.
 
         `seen` has the ids to skip, and gets those of the visited objects.
@@ -176,34 +179,34 @@ class Undo:
         return of_libraries
 
     def _is_state(self, thing: Any) -> bool:
-        """Return whether a library's object is put back, as part of a plain object or as training state."""
+        """Return whether a library's object is restored, as part of a plain object or as training state."""
         if id(thing) in self._inner and not _is_stateful(type(thing)):
             return True
         return self._has_training_state and is_training_state(thing, self._left_out)
 
     def _is_entered(self, reached: Reached) -> bool:
-        """Return whether the snapshot includes an object's parts: it is put back itself, and is no long container."""
+        """Return whether the snapshot includes an object's parts: it is restored itself, and is no long container."""
         is_short = len(reached.entries or ()) <= LONG_CONTAINER
         return is_short and (belongs_to_script(reached.thing) or self._is_state(reached.thing))
 
-    def _plain_among(self, of_libraries: Iterable[Reached]) -> Roots:
-        """Return the objects of libraries that can be copied and put back ("plain"), as further roots of the snapshot.
+    def _copyable_among(self, of_libraries: Iterable[Reached]) -> Roots:
+        """Return the objects of libraries that can be copied and restored, as further roots of the snapshot.
 
         Of the others, an `Outline` is noted to tell later whether they have changed, unless they belong to the process.
         """
-        plain = dict[str, Any]()
+        copyable = dict[str, Any]()
         for reached in of_libraries:
             inner = dict[int, Any]()
             verdict = verdict_on(reached.thing, self._left_out, inner)
             if verdict is Verdict.PLAIN:
-                plain[reached.path] = reached.thing
+                copyable[reached.path] = reached.thing
                 self._library_objects.append(reached)
                 self._inner.update(inner)
             elif verdict is not Verdict.OF_PROCESS:
                 self._outlines.append((reached, Outline(reached.thing)))
-        return plain
+        return copyable
 
-    def _no_longer_plain(self, *verdicts: Verdict) -> list[str]:
+    def _no_longer_copyable(self, *verdicts: Verdict) -> list[str]:
         """Return the paths of the libraries' objects that the snapshot has copied, and that get these verdicts now.
 
         An object may have opened its file, for example.
@@ -211,7 +214,7 @@ class Undo:
         return [path for path, thing, *_ in self._library_objects if verdict_on(thing, self._left_out) in verdicts]
 
     def _copy(self, reached: Reached) -> None:
-        """Copy a plain tensor or array while there is room; of a larger tensor, note only its version."""
+        """Add a copy of a dense tensor or array to the snapshot; beyond the byte limit, only a tensor's version."""
         array = reached.thing
         if not is_plain(array):
             return
@@ -226,12 +229,12 @@ class Undo:
         return [*self._objects, *(reached for reached in self._empty_dicts if reached.thing)]
 
     def put_back(self) -> list[str]:
-        """Set the script's objects back to what they held at the snapshot, and return the paths that had changed."""
-        spared = tuple(f"{path}." for path in self._no_longer_plain(Verdict.OPAQUE, Verdict.OF_PROCESS))
-        candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(spared)]
-        changed = [path for reached in candidates for path in _put_back_parts(reached)]
+        """Restore the script's objects to their contents at the snapshot, and return the paths that had changed."""
+        skipped_prefixes = tuple(f"{path}." for path in self._no_longer_copyable(Verdict.OPAQUE, Verdict.OF_PROCESS))
+        candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(skipped_prefixes)]
+        changed = [path for reached in candidates for path in _restore_contents(reached)]
         for (path, thing, *_), before in self._copies:
-            if path.startswith(spared):
+            if path.startswith(skipped_prefixes):
                 continue
             if isinstance(thing, rng_resharding.GENERATOR_TYPES):
                 now = rng_resharding.state_text(thing)
@@ -264,7 +267,7 @@ class Undo:
     def iterators(self) -> list[tuple[str, Any]]:
         """Return the iterators that the script holds, each with its path.
 
-        An iterator whose class is the script's is left out, as it is put back like the script's other objects.
+        An iterator whose class is the script's is left out, as it is restored like the script's other objects.
         """
         holders = (reached for reached in self._objects if _is_entered(reached) and _holds_iterator(reached))
         parts = [(path, part) for reached in holders for path, _, part in reached.parts()]
@@ -278,7 +281,7 @@ class Undo:
     def changed_library_objects(self) -> list[str]:
         """Return the paths of the objects of libraries that have changed, and that `put_back` leaves as they are."""
         changed = [reached.path for reached, outline in self._outlines if outline.differs_from(reached.thing)]
-        return [*changed, *self._no_longer_plain(Verdict.OPAQUE)]
+        return [*changed, *self._no_longer_copyable(Verdict.OPAQUE)]
 
     def too_large(self) -> list[str]:
         """Return the paths of the changed tensors that were too large to copy, which `put_back` leaves as they are."""
@@ -328,9 +331,9 @@ def _changed_parts(before: Reached) -> Iterator[tuple[Part, Any]]:
             yield Part(objects.readable(path), thing), entries
     if has_other_entries or _differ(attributes, now.attributes):
         earlier, later = ({name: value for _, name, value in reached.parts()} for reached in (before, now))
-        for name, own_path in {name: own_path for own_path, name, _ in (*before.parts(), *now.parts())}.items():
+        for name, part_path in {name: part_path for part_path, name, _ in (*before.parts(), *now.parts())}.items():
             if earlier.get(name, ABSENT) is not later.get(name, ABSENT):
-                yield Part(objects.readable(own_path), thing, name), earlier.get(name, ABSENT)
+                yield Part(objects.readable(part_path), thing, name), earlier.get(name, ABSENT)
 
 
 def _are_equal(now: Any, before: Any) -> bool:
@@ -375,8 +378,8 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
     return [path for path, _, value in reached.parts() if _is_other_value(value, values.get(path, value))]
 
 
-def _put_back_parts(reached: Reached) -> list[str]:
-    """Set an object's entries and attributes to the noted ones, and return the paths that had changed."""
+def _restore_contents(reached: Reached) -> list[str]:
+    """Restore an object's entries and attributes from their snapshot `reached`; return the paths that had changed."""
     changed = list[str]()
     thing = reached.thing
     before = reached.entries

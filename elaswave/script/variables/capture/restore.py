@@ -63,7 +63,7 @@ class Restoration:
         self._attribute_names = dict[Address, list[str]]()  # of the objects of libraries
 
     def run(self, values: RankValues, paths: Collection[str]) -> list[str]:
-        """Set the chosen paths to their recorded values, and return the paths that couldn't be set."""
+        """Set the script's variables at `paths` to another rank's `values`; return the paths that couldn't be set."""
         chosen = {*paths}
         for path, record in values.records.items():
             if path in chosen or self._copies_passing_objects:
@@ -109,7 +109,11 @@ class Restoration:
         return self._results[address]
 
     def restore(self, address: Address, present: Any) -> Any:
-        """Restore the object at an address with its parts, and return it. On a failure, return the `present` one."""
+        """Rebuild the saved value of the variable at `address` (a tuple of names and keys), with all that it contains.
+
+        `present` is the variable's value in this process. It is reused where possible, and returned if the rebuilding
+        fails.
+        """
         if address in self._results:
             return self._results[address]
         self._results[address] = present
@@ -139,7 +143,7 @@ class Restoration:
         if not objects.attributes_of(new).keys() >= {*self._attribute_names[address]}:
             self._done.discard(path)
             return present
-        if _has_same_parts(new, present) and self._is_free(present, record):
+        if _has_same_parts(new, present) and self._can_overwrite(present, record):
             self._claimed.add(id(present))
             return present
         return new
@@ -165,7 +169,7 @@ class Restoration:
                 self._done.discard(self._records[*address, step][0])
 
     def _build(self, address: Address, record: Record, present: Any) -> Any:
-        """Return the value that a record describes, written into the `present` object if that can be reused."""
+        """Deserialize a variable's saved `record`, in place into its `present` object if that can be reused."""
         kind, *details = json.loads(record.head)
         if kind == "value":
             return value_of(json.dumps(details[0]))
@@ -173,7 +177,7 @@ class Restoration:
             if (target := self._target(_address(details[0]))) is MISSING:
                 raise NotRestorableError
             return target
-        is_reusable = record.is_lasting and self._is_free(present, record)
+        is_reusable = record.is_lasting and self._can_overwrite(present, record)
         is_same_class = [*name_of_class(type(present))] == details[:2]
         match kind:
             case "array":
@@ -195,8 +199,8 @@ class Restoration:
         self._claimed.add(id(thing))
         return thing
 
-    def _is_free(self, present: Any, record: Record) -> bool:
-        """Return whether writing into an object changes nothing that belongs to another path, or to a data set."""
+    def _can_overwrite(self, present: Any, record: Record) -> bool:
+        """Return whether writing a saved value into `present` leaves all other variables and data sets unchanged."""
         if id(present) in self._claimed or self._watch.is_kept(present):
             return False
         node = self._watch.known_node(present)
@@ -215,7 +219,9 @@ class Restoration:
             return _new_object(_class(*details))
         attributes = objects.attributes_of(present)
         is_data = all(map(self._is_copied, attributes.values()))
-        if self._is_free(present, record) and (record.is_lasting or not is_data or isinstance(present, nn.Module)):
+        if self._can_overwrite(present, record) and (
+            record.is_lasting or not is_data or isinstance(present, nn.Module)
+        ):
             return present
         thing = _new_object(type(present))  # the present one may be a sample of a data set
         for name, part in attributes.items() if not isinstance(present, nn.Module) else ():
