@@ -161,7 +161,7 @@ def with_trainer():
     trainer = Trainer(Net(), arguments, callbacks=[Callback()], **data)
     trainer.can_return_loss = True
     trainer.history = History()
-    trainer.history.note(trainer.train().training_loss, trainer.evaluate()["eval_loss"])
+    trainer.history.note(trainer.train().training_loss, trainer.evaluate()["eval_loss"], len(trainer.state.log_history))
     trainer.history.write()
 
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support import goodput
+from support import goodput, reference
 
 ROOT = Path(__file__).parents[3]
 
@@ -41,6 +41,12 @@ def test_the_first_pages_are_short_and_each_ends_with_a_link_to_the_next() -> No
         assert sum(len(page.split()) for page in pages[:-1]) <= 4500  # the last page is for look-up
         for page, following in zip(pages, names[1:], strict=False):
             assert f"]({following}.md)" in page.partition("\n## Next\n")[2]
+
+
+def test_the_manual_can_be_read_in_an_afternoon() -> None:
+    written = [page.read_text() for page in (ROOT / "docs").glob("*.md") if page.name not in reference.PAGES]
+    assert len(written) <= 27
+    assert len(re.findall(r"\S*\w\S*", " ".join([*written, (ROOT / "README.md").read_text()]))) <= 35_000
 
 
 def test_the_loop_of_the_readme_is_that_of_the_manual() -> None:

@@ -22,9 +22,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from elaswave.base import omissions
 from elaswave.core.ending import error_after_saving
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.loop.checkpoints.state import script_state_of
+from elaswave.script.loop.checkpoints.state import LACKS_VARIABLES, script_state_of
 from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
 from elaswave.script.variables.changes import copy_on_host
 from elaswave.state import state_copies, states
@@ -43,11 +44,13 @@ class LastStep:
     Attributes:
         script_state: the journal and the script's variables as the last step has left them; empty before the
             training's end, after an early stop, and if the weights had changed by then.
+        values: the script's variables from before the framework's last hooks; None until `keep_object`.
     """
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self.script_state = dict[str, Any]()
+        self.values: Any = None
         self._digest = 0  # of the trained weights
         self._trained: Weights = []
         self._object_states = dict[int, Any]()  # by the id of a kept object
@@ -74,12 +77,15 @@ class LastStep:
             self.script_state = script_state_of(loop, at_safe_point=True)
 
     def keep_object(self, kept_object: Any) -> None:
-        """Keep the present state of a kept object, and the rank's variables, for checkpoints.
+        """Keep the present state of a kept object, and the script's variables, for checkpoints.
 
         A framework is about to change them in its last hooks, which a resumed run calls again.
         """
         loop = self._loop
         self._object_states[id(kept_object)] = loop.kept.state_of(kept_object)
+        if not loop.is_catching_up:
+            with omissions.tolerated(LACKS_VARIABLES):
+                self.values = loop.script.stored()
         if loop.ranks.are_several and (loop.ranks.catch_up.is_past_safe_point or not loop.is_catching_up):
             self._rank_variables = loop.ranks.snapshots.encoded_after_step()
 
