@@ -40,11 +40,11 @@ def choose(wanted: str, local_rank: int) -> torch.device:
     if wanted == AUTO and not why_not_found:
         return CPU
     if accelerator is not None:
-        seen = f"only {accelerator.type!r}"
+        available = f"only {accelerator.type!r}"
     else:
-        seen = f"no accelerator ({why_not_found})" if why_not_found else "no accelerator"
+        available = f"no accelerator ({why_not_found})" if why_not_found else "no accelerator"
     remedy = f"use 'cpu', or set {VISIBLE}= to hide the GPU" if why_not_found else "use 'auto' or 'cpu'"
-    problem = f"torch {torch.__version__} finds {seen} here; see `elaswave doctor`, or {remedy}"
+    problem = f"torch {torch.__version__} finds {available} here; see `elaswave doctor`, or {remedy}"
     raise ConfigError("training.device", wanted, problem)
 
 

@@ -68,8 +68,8 @@ class _RegisteredInPieces(_RegisteredMapping):
 
 def _sizes_in_pieces(memory: torch.Tensor) -> list[int]:
     """Return how many elements of a contiguous tensor lie between successive multiples of `PINNED_PIECE_BYTES`."""
-    first = PINNED_PIECE_BYTES - memory.data_ptr() % PINNED_PIECE_BYTES
-    bounds = 0, *range(first, memory.nbytes, PINNED_PIECE_BYTES), memory.nbytes
+    first_boundary = PINNED_PIECE_BYTES - memory.data_ptr() % PINNED_PIECE_BYTES
+    bounds = 0, *range(first_boundary, memory.nbytes, PINNED_PIECE_BYTES), memory.nbytes
     return [(stop - start) // memory.itemsize for start, stop in pairwise(bounds)]
 
 
@@ -85,8 +85,8 @@ def copy_in_pieces(target: torch.Tensor, source: torch.Tensor, *, non_blocking: 
         return target.copy_(copy_in_pieces(target.new_empty(target.shape), source))
     sizes = _sizes_in_pieces(on_host)
     pairs = zip(target.view(-1).split_with_sizes(sizes), source.reshape(-1).split_with_sizes(sizes), strict=True)
-    for of_target, of_source in pairs:
-        of_target.copy_(of_source, non_blocking=non_blocking)
+    for target_piece, source_piece in pairs:
+        target_piece.copy_(source_piece, non_blocking=non_blocking)
     return target
 
 

@@ -28,8 +28,8 @@ def resolve(target: str) -> list[object]:
     module, _, path = target.partition(":")
     try:
         if path.startswith("*."):
-            classes = [thing for thing in vars(import_module(module)).values() if isinstance(thing, type)]
-            return [vars(kind)[path[2:]] for kind in classes if path[2:] in vars(kind)]
+            classes = [value for value in vars(import_module(module)).values() if isinstance(value, type)]
+            return [vars(cls)[path[2:]] for cls in classes if path[2:] in vars(cls)]
         return [attrgetter(path)(import_module(module))]
     except (ImportError, AttributeError):
         return []
@@ -51,8 +51,8 @@ def exists(target: str) -> bool:
     if resolve(target):
         return True
     bases = [base for kind in resolve(f"{module}:{owner}") if isinstance(kind, type) for base in kind.__mro__]
-    places = [(base.__module__, base.__qualname__) for base in bases] or [(module, owner)]
-    return bool(owner) and any(_assigns(_source_of(*place), name) for place in places)
+    definitions = [(base.__module__, base.__qualname__) for base in bases] or [(module, owner)]
+    return bool(owner) and any(_assigns(_source_of(*definition), name) for definition in definitions)
 
 
 def source_digest(target: str) -> str | None:
@@ -152,8 +152,8 @@ def _text_of(module: str) -> str:
         return ""
     if spec is None:
         return ""
-    places = [Path(folder, *inner) for folder in spec.submodule_search_locations or ()]
-    paths = [path for place in places for path in (place / "__init__.py", place.with_suffix(".py"))]
+    stems = [Path(folder, *inner) for folder in spec.submodule_search_locations or ()]
+    paths = [path for stem in stems for path in (stem / "__init__.py", stem.with_suffix(".py"))]
     for path in paths or [Path(spec.origin or "")]:
         if path.suffix == ".py" and path.is_file():
             return path.read_text(encoding="utf-8", errors="replace")

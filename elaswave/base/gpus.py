@@ -97,11 +97,11 @@ def _handle(driver: ctypes.CDLL, index: int) -> ctypes.c_int:
 
 def _uuid(driver: ctypes.CDLL, index: int) -> str:
     """Return a GPU's UUID as `CUDA_VISIBLE_DEVICES` takes it: `GPU-...`, or `MIG-...` for a partition of a GPU."""
-    of_board = ctypes.create_string_buffer(16)
-    of_instance = ctypes.create_string_buffer(16)
-    driver.cuDeviceGetUuid(of_board, _handle(driver, index))
-    driver.cuDeviceGetUuid_v2(of_instance, _handle(driver, index))
-    return f"{'GPU' if of_board.raw == of_instance.raw else 'MIG'}-{UUID(bytes=of_instance.raw)}"
+    board_uuid = ctypes.create_string_buffer(16)
+    instance_uuid = ctypes.create_string_buffer(16)
+    driver.cuDeviceGetUuid(board_uuid, _handle(driver, index))
+    driver.cuDeviceGetUuid_v2(instance_uuid, _handle(driver, index))
+    return f"{'GPU' if board_uuid.raw == instance_uuid.raw else 'MIG'}-{UUID(bytes=instance_uuid.raw)}"
 
 
 def _model(driver: ctypes.CDLL, index: int) -> GpuModel:

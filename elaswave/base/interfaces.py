@@ -53,8 +53,8 @@ def _reachable(pointer: int | None) -> Iterator[Interface]:
         family = ctypes.c_ushort.from_address(entry.address).value if entry.address else None
         if not is_running or family not in _ADDRESS_BYTES:
             continue
-        place = _ADDRESS_BYTES[socket.AddressFamily(family)]
-        address = ipaddress.ip_address(ctypes.string_at(entry.address, place.stop)[place])
+        address_bytes = _ADDRESS_BYTES[socket.AddressFamily(family)]
+        address = ipaddress.ip_address(ctypes.string_at(entry.address, address_bytes.stop)[address_bytes])
         needs_scope = address.version == 6 and address.is_link_local  # which differs from host to host
         if not (address.is_loopback or needs_scope):
             yield Interface(entry.name.decode(errors="replace"), str(address))
@@ -74,7 +74,11 @@ def named_by(variable: str, value: str, interfaces: Sequence[Interface]) -> list
     names = [name for word in words if (name := word.partition(":")[0] if is_nccl else word)]  # NCCL reads NAME:PORT
 
     def matching(name: str) -> list[Interface]:
-        return [each for each in interfaces if (each.name == name if is_exact else each.name.startswith(name))]
+        return [
+            candidate
+            for candidate in interfaces
+            if (candidate.name == name if is_exact else candidate.name.startswith(name))
+        ]
 
     named = dict.fromkeys(interface for name in names for interface in matching(name))
     return [interface for interface in interfaces if interface not in named] if excludes else list(named)
@@ -83,5 +87,7 @@ def named_by(variable: str, value: str, interfaces: Sequence[Interface]) -> list
 def likeliest(interfaces: Sequence[Interface]) -> Interface | None:
     """Return the interface that NCCL would choose without its variable: InfiniBand first, Docker's bridge last."""
     return min(
-        interfaces, key=lambda each: (not each.name.startswith("ib"), each.name.startswith("docker")), default=None
+        interfaces,
+        key=lambda interface: (not interface.name.startswith("ib"), interface.name.startswith("docker")),
+        default=None,
     )

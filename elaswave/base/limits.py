@@ -46,8 +46,8 @@ def process_limit() -> int | None:
 
     The limits of the control groups count, and that of the user unless it is root.
     """
-    of_user = soft_limit(resource.RLIMIT_NPROC)
-    limits = [] if of_user is None or os.geteuid() == 0 else [of_user]
+    user_limit = soft_limit(resource.RLIMIT_NPROC)
+    limits = [] if user_limit is None or os.geteuid() == 0 else [user_limit]
     return min([*limits, *_cgroup_numbers("pids.max")], default=None)
 
 

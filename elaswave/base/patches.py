@@ -102,9 +102,9 @@ class Patch:
 
     def untested_sources(self) -> list[str]:
         """Return `METHOD-DIGEST` for each method in `rewrites` whose installed source is not a tested one."""
-        found = {target: source_digest(as_chosen(target)) for target in self.rewrites}
-        untested = [target for target, digests in self.rewrites.items() if found[target] not in digests]
-        return [f"{target.replace(':', '.')}-{found[target]}" for target in untested]
+        installed_digests = {target: source_digest(as_chosen(target)) for target in self.rewrites}
+        untested = [target for target, digests in self.rewrites.items() if installed_digests[target] not in digests]
+        return [f"{target.replace(':', '.')}-{installed_digests[target]}" for target in untested]
 
     def _is_required(self, target: str) -> bool:
         """Return whether the installed release must have a target, which `since` may require only of later releases."""

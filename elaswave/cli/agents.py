@@ -144,8 +144,10 @@ def _describe_stop(command: Command, folder: Path) -> str:
     if checkpoint := last_of_kind.get(Kind.CHECKPOINT):
         # In a script with several trainings, "auto" lets each one find its own checkpoint.
         value = short_path(checkpoint["path"]) if newest_training == folder else folders.AUTO
-        present = as_mapping(run_folder.read_config(folder).get("checkpoint")).get("resume", "")
-        return f"stopped by a signal. To resume after step {checkpoint['step']}: {command.resuming(value, present)}"
+        current_resume = as_mapping(run_folder.read_config(folder).get("checkpoint")).get("resume", "")
+        return (
+            f"stopped by a signal. To resume after step {checkpoint['step']}: {command.resuming(value, current_resume)}"
+        )
     return f"stopped by a signal{_where_to_look(folder) if last_of_kind.get(Kind.STEP_COMMITTED) else ''}"
 
 

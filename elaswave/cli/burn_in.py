@@ -30,14 +30,19 @@ def run_rounds(seconds: float) -> dict[str, Results]:
     """
     pin_threads(1)
     accelerators = [device.choose(device.AUTO, number) for number in range(len(device.kinds_and_sizes()))]
-    places = {device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}}
+    targets_by_kind = {
+        device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}
+    }
     for accelerator in accelerators:
-        places.setdefault(device.kind(accelerator), {})[str(accelerator)] = accelerator, -1  # pinned to no core
+        targets_by_kind.setdefault(device.kind(accelerator), {})[str(accelerator)] = (
+            accelerator,
+            -1,
+        )  # pinned to no core
     results = dict[str, Results]()
-    for kind, of_kind in places.items():
-        with ThreadPoolExecutor(len(of_kind)) as threads:
-            rounds = threads.map(partial(_rounds_on, Deadline(seconds / len(places))), of_kind.values())
-            results[kind] = dict(zip(of_kind, rounds, strict=True))
+    for kind, targets in targets_by_kind.items():
+        with ThreadPoolExecutor(len(targets)) as threads:
+            digests = threads.map(partial(_rounds_on, Deadline(seconds / len(targets_by_kind))), targets.values())
+            results[kind] = dict(zip(targets, digests, strict=True))
     return results
 
 

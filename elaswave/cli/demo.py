@@ -26,15 +26,15 @@ def run(argv: Sequence[str]) -> int:
         raise ConfigError("--workers", workers, f"give at least {MIN_WORKERS}, as the demo kills rank 2")
     job = [CONFIG, "--workers", str(workers)]
     print(f"1. Train a small GPT on Python's source with {workers} workers under torchrun, and kill -9 rank 2.\n")
-    wounded = launch.launch([*job, "--faults", FAULTS, "--run.name=demo"], brief=True)
-    if wounded.status:
-        return wounded.status
+    with_kill = launch.launch([*job, "--faults", FAULTS, "--run.name=demo"], brief=True)
+    if with_kill.status:
+        return with_kill.status
     print("\n2. The same run without a fault, for comparison.\n")
-    unharmed = launch.launch([*job, "--run.name=reference", "--elasticity.spares=0"], brief=True)
-    if unharmed.status:
-        return unharmed.status
+    without_faults = launch.launch([*job, "--run.name=reference", "--elasticity.spares=0"], brief=True)
+    if without_faults.status:
+        return without_faults.status
     print("\n3. What the failure has cost, and whether it changed the result.\n")
-    return show_result(wounded.folder, unharmed.folder)
+    return show_result(with_kill.folder, without_faults.folder)
 
 
 def show_result(wounded: Path, unharmed: Path) -> int:
@@ -54,8 +54,8 @@ def show_result(wounded: Path, unharmed: Path) -> int:
 def _show_replacement(history: History, recovery: MeasuredRecovery) -> None:
     """Print in which step, and how long after the kill, a new process first committed for the killed rank."""
     rank = recovery.lost_ranks[0]
-    since = [commit for commit in history.commits if commit.rank == rank and commit.epoch >= recovery.epoch]
-    commit = next((commit for commit in since if commit.worker_id not in recovery.lost_workers), None)
+    later_commits = [commit for commit in history.commits if commit.rank == rank and commit.epoch >= recovery.epoch]
+    commit = next((commit for commit in later_commits if commit.worker_id not in recovery.lost_workers), None)
     if commit is not None and recovery.fault_t is not None:
-        after = duration(commit.t - recovery.fault_t)
-        print(f"A new process has taken over rank {rank} in step {commit.step}, committed {after} after the kill.")
+        delay = duration(commit.t - recovery.fault_t)
+        print(f"A new process has taken over rank {rank} in step {commit.step}, committed {delay} after the kill.")

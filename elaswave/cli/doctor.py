@@ -96,16 +96,16 @@ def patch_findings() -> Iterator[Finding]:
     patches = [(patch, version) for _, patch in declared_patches() if (version := installed(patch.package))]
     for patch, version in patches:
         if patch.is_tested_with(version):
-            state = patch.changed_source()
+            problem = patch.changed_source()
         elif (
             all_tested()[patch.tested] is TORCH_FOR_FSDP
         ):  # unused with an untested torch; see the `fully_shard` finding
-            state = None
+            problem = None
         else:  # CUDA's patches aren't probed, as a torch for CPUs lacks their targets
-            state = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"
-        if state:
-            remedy = f"{TRY_IT}, or {patch.remedy}" if state == UNTESTED else patch.remedy
-            problems.append(Finding("patches", Level.WARNING, f"{patch.package} {version} {state}", remedy))
+            problem = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"
+        if problem:
+            remedy = f"{TRY_IT}, or {patch.remedy}" if problem == UNTESTED else patch.remedy
+            problems.append(Finding("patches", Level.WARNING, f"{patch.package} {version} {problem}", remedy))
     yield from dict.fromkeys(problems) or [
         Finding("patches", Level.OK, f"all {len(patches)} have their tested releases")
     ]
@@ -285,11 +285,13 @@ def _judge_storage(what: str, folder: str, abilities: Abilities) -> Finding:
         "delete": abilities.deletes,
     }
     lacking = " or ".join(operation for operation, is_possible in operations.items() if not is_possible)
-    found = f"{folder} can't {lacking}" if lacking else f"{folder} can {', '.join(operations)}"
+    description = f"{folder} can't {lacking}" if lacking else f"{folder} can {', '.join(operations)}"
     if not (abilities.overwrites and abilities.deletes):
         remedy = "allow overwriting and deleting there: no lease can be renewed without, and old checkpoints stay"
-        return Finding(what, Level.WARNING, found, remedy)
-    return Finding(what, Level.OK, found if abilities.renames else f"{found}, so checkpoints are written in place")
+        return Finding(what, Level.WARNING, description, remedy)
+    return Finding(
+        what, Level.OK, description if abilities.renames else f"{description}, so checkpoints are written in place"
+    )
 
 
 def _limits(machine: Machine) -> Iterator[Finding]:
@@ -318,8 +320,8 @@ def _limits(machine: Machine) -> Iterator[Finding]:
     if machine.accelerators and machine.locked_bytes is not None and machine.locked_bytes < LOCKED_BYTES_MIN:
         remedy = "ulimit -l unlimited, or docker run --ulimit memlock=-1, if NCCL uses InfiniBand"
         yield Finding("locked memory", Level.WARNING, f"only {size(machine.locked_bytes)}", remedy)
-    few = machine.cpu_quota is not None and machine.cpu_quota < machine.cores
-    problem = f"{machine.cores}, with a CPU quota of {machine.cpu_quota:.3g}" if few else ""
+    is_throttled = machine.cpu_quota is not None and machine.cpu_quota < machine.cores
+    problem = f"{machine.cores}, with a CPU quota of {machine.cpu_quota:.3g}" if is_throttled else ""
     remedy = "start no more workers than that: the kernel pauses all of them when the quota of a period is used up"
     yield _warning_if("cores", problem, remedy, f"{machine.cores}")
 
@@ -385,8 +387,8 @@ def _program_of(args: argparse.Namespace) -> str | None:
     if args.module or args.script.lower().endswith((".py", ".toml")):
         return None
     name = os.path.abspath(args.script) if os.path.isfile(args.script) else args.script
-    found = shutil.which(name, path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))
-    return found and os.path.abspath(found)
+    program = shutil.which(name, path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))
+    return program and os.path.abspath(program)
 
 
 def _try_script(

@@ -156,7 +156,7 @@ def write_report(
 
 def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
     """Run the script under torchrun and under elaswave, and yield the table's rows. Each run is added to `runs`."""
-    stock = None
+    baseline = None
     if StartedScript(trial.words).imports.uses_elaswave:
         yield Row("runs", "-", "", "the script uses elaswave, so it has no run under torchrun")
     else:
@@ -164,14 +164,14 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
         runs["torchrun"] = trial.under_torchrun()
         if problem := runs["torchrun"].problem:
             yield Row("runs", "no", "", describe_failure(problem, runs["torchrun"].output), is_problem=True)
-        elif (stock := runs["torchrun"].training) is None:
+        elif (baseline := runs["torchrun"].training) is None:
             yield Row("runs", "no", "", "it has ended before its second step, so nothing is compared", is_problem=True)
         else:
-            yield world_size_row(stock, trial.workers)
-            stock = stock if stock.world_size == trial.workers else None
+            yield world_size_row(baseline, trial.workers)
+            baseline = baseline if baseline.world_size == trial.workers else None
     log.info(f"{STEPS} steps under elaswave, and on to the script's first checkpoint")
     with trial.with_server() as warm_trial:
-        yield from _elastic_rows(warm_trial, runs, stock)
+        yield from _elastic_rows(warm_trial, runs, baseline)
     if not runs["elaswave"].problem:
         yield end_row(runs["elaswave"])
 
@@ -185,10 +185,10 @@ def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | Non
     if healthy.problem:
         yield Row("runs", "", "no", describe_failure(healthy.problem, healthy.output), is_problem=True)
         return
-    why = why_not_elastic(healthy)
-    yield Row("elastic", "no", "no" if why else "yes", why, is_problem=bool(why))
+    why_inelastic = why_not_elastic(healthy)
+    yield Row("elastic", "no", "no" if why_inelastic else "yes", why_inelastic, is_problem=bool(why_inelastic))
     fast = None
-    if not why and healthy.history.setting("training", "numerics") != "fast":
+    if not why_inelastic and healthy.history.setting("training", "numerics") != "fast":
         log.info(f"{STEPS} steps with --training.numerics=fast")
         runs["fast"] = trial.with_fast_numerics()
         fast = runs["fast"].training
@@ -197,7 +197,7 @@ def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | Non
                 "runs with fast numerics", "", "no", describe_failure(problem, runs["fast"].output), is_problem=True
             )
     yield from _training_rows(trial, runs, stock, fast)
-    if why:
+    if why_inelastic:
         return
     steps = sorted({commit.step for commit in healthy.history.commits})
     if trial.workers < 2 or len(steps) < 2:
@@ -221,25 +221,27 @@ def _training_rows(
 
     If the two differ, the script runs under torchrun again, to see what it leaves to chance.
     """
-    ours = runs["elaswave"].training
-    if ours is None:
+    elastic = runs["elaswave"].training
+    if elastic is None:
         if stock is not None:
             count = str(stock.final_updates or f"more than {STEPS}")
             yield Row("number of updates", count, "less than 2", "DIFFERS", is_problem=True)
         return
     if stock is None:
-        yield from uncompared_rows(ours)
+        yield from uncompared_rows(elastic)
     else:
         stock_again = None
-        if needs_second_stock_run(stock, ours):
+        if needs_second_stock_run(stock, elastic):
             log.info(f"{STEPS} steps under torchrun again, to see what the script leaves to chance")
-            again = runs["torchrun-again"] = trial.under_torchrun("torchrun-again")
-            if again.problem:
-                yield Row("runs again", "no", "", describe_failure(again.problem, again.output), is_problem=True)
+            second_run = runs["torchrun-again"] = trial.under_torchrun("torchrun-again")
+            if second_run.problem:
+                yield Row(
+                    "runs again", "no", "", describe_failure(second_run.problem, second_run.output), is_problem=True
+                )
             else:
-                stock_again = again.training
-        yield from compared_rows(Trainings(stock=stock, ours=ours, stock_again=stock_again, ours_again=fast))
-    yield from cost_rows(stock, ours, fast)
+                stock_again = second_run.training
+        yield from compared_rows(Trainings(stock=stock, ours=elastic, stock_again=stock_again, ours_again=fast))
+    yield from cost_rows(stock, elastic, fast)
     yield from attention_rows(runs["elaswave"].output)
 
 

@@ -84,8 +84,8 @@ def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
     for name, degree in degrees.items():
         if degree < 1:
             raise ConfigError(f"--{name}", degree, "give at least 1")
-    if workers % (partners := Grid.of_one_group(*degrees.values()).mp_size):
-        raise ConfigError("--workers", workers, f"give a multiple of {partners}, the size of a model-parallel group")
+    if workers % (group_size := Grid.of_one_group(*degrees.values()).mp_size):
+        raise ConfigError("--workers", workers, f"give a multiple of {group_size}, the size of a model-parallel group")
     return degrees
 
 
@@ -111,32 +111,48 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         raise ConfigError("--ep", job.ep, "needs --expert-parameters")
     if job.ep > 1 and job.expert_count % job.ep:
         raise ConfigError("--ep", job.ep, f"must divide --expert-count, which is {job.expert_count:g}")
-    ways = {"sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)}}
+    estimates = {"sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)}}
     if job.partners == 1:
-        ways = {
+        estimates = {
             "whole": {"DDP": ddp(job), "nccl": replicated(job, nccl=True), "links": replicated(job, nccl=False)},
-            **ways,
+            **estimates,
         }
     has_sharded_experts = job.expert_parameters and job.partners == 1
     if arguments.json:
-        costs = {model: {by: asdict(cost) for by, cost in costs_by_way.items()} for model, costs_by_way in ways.items()}
+        costs = {
+            model: {backend: asdict(cost) for backend, cost in costs_by_backend.items()}
+            for model, costs_by_backend in estimates.items()
+        }
         experts = {"experts": asdict(expert_traffic(job))} if has_sharded_experts else {}
         print(json.dumps({"advice": advice(job), "job": asdict(job), **costs, **experts}))
         return 0
     rows = []
-    for model, costs_by_way in ways.items():
-        plain, *_ = costs_by_way.values()
-        rows += [(model, BACKEND_NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
+    for model, costs_by_backend in estimates.items():
+        baseline, *_ = costs_by_backend.values()
+        rows += [
+            (model, BACKEND_NAMES.get(backend, backend), *_cells(job, cost, baseline))
+            for backend, cost in costs_by_backend.items()
+        ]
     assumptions = "Assumed: " + " ".join(
         f"{option} {format_amount(assumed[field.name])}"
         for option, field in ASSUMPTION_OPTIONS.items()
         if job.expert_parameters or not field.metadata["of_experts"]
     )
     summary = f"{advice(job)} {_about_experts(job)}" if has_sharded_experts else advice(job)
-    costs_in_words = _about_determinism(ways["sharded"]["nccl"]) + _about_waits(job, ways["sharded"]["nccl"])
+    costs_in_words = _about_determinism(estimates["sharded"]["nccl"]) + _about_waits(job, estimates["sharded"]["nccl"])
     texts = summary, costs_in_words, assumptions
-    first, waits, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in texts)
-    print(first, TEXT_ABOVE_TABLE, text_table(HEADER, rows, left=(0, 1)), waits, TEXT_BELOW_TABLE, last, sep="\n\n")
+    summary_text, overhead_text, assumptions_text = (
+        textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in texts
+    )
+    print(
+        summary_text,
+        TEXT_ABOVE_TABLE,
+        text_table(HEADER, rows, left=(0, 1)),
+        overhead_text,
+        TEXT_BELOW_TABLE,
+        assumptions_text,
+        sep="\n\n",
+    )
     return 0
 
 
@@ -157,12 +173,12 @@ def _about_waits(job: JobSize, cost: Cost) -> str:
         text += f" These are too short for that, so each step waits {duration(cost.snapshot_s)}."
     if (failure := cost.failure) is None:
         return text
-    moving = "to fetch one shard" if job.partners > 1 else "to reshard twice"
-    starting = "in which all wait for the replacement" if job.partners > 1 else "while the replacement starts"
+    transfer_text = "to fetch one shard" if job.partners > 1 else "to reshard twice"
+    waiting_text = "in which all wait for the replacement" if job.partners > 1 else "while the replacement starts"
     return (
         f"{text} A failure costs {duration(failure.repeated_s)} for the repeated step, {duration(failure.moving_s)} "
-        f"{moving}, {duration(failure.pinning_s)} to pin memory, {duration(failure.nccl_s)} for NCCL, and "
-        f"{duration(failure.short_handed_s)} {starting}."
+        f"{transfer_text}, {duration(failure.pinning_s)} to pin memory, {duration(failure.nccl_s)} for NCCL, and "
+        f"{duration(failure.short_handed_s)} {waiting_text}."
     )
 
 
@@ -198,22 +214,24 @@ def advice(job: JobSize) -> str:
     shard = sharded(job, nccl=False)
     compact = replace(job, is_exact=False, is_compact=True)
     needed_gb = _gb(unsharded.device_bytes)
-    room = f"of {_gb(job.device_memory)} GB"
+    capacity = f"of {_gb(job.device_memory)} GB"
     # `partners` is the size of a model-parallel group.
     if job.partners > 1 and fits(job, shard):
         can_shrink = job.shards > 1 and job.copies and survivors_fit(job)
         return (
-            f"It fits in model-parallel groups of {job.partners}: a device needs {_gb(shard.device_bytes)} {room}, "
+            f"It fits in model-parallel groups of {job.partners}: a device needs {_gb(shard.device_bytes)} {capacity}, "
             f"without activations. The job {'can' if can_shrink else 'cannot'} go on with one group less."
         )
     if job.partners == 1 and fits(job, unsharded):
-        return f"It fits: the whole model takes {needed_gb} {room} on each device, without activations."
+        return f"It fits: the whole model takes {needed_gb} {capacity} on each device, without activations."
     if fits(job, shard):
         also = ", or use --training.numerics=compact" if fits(job, replicated(compact, nccl=False)) else ""
         waits = (
             "" if survivors_fit(job) else " After a failure the job waits for the replacement: larger shards don't fit."
         )
-        return f"It fits if you shard it by fully_shard{also}: whole, it takes {needed_gb} {room} on a device.{waits}"
+        return (
+            f"It fits if you shard it by fully_shard{also}: whole, it takes {needed_gb} {capacity} on a device.{waits}"
+        )
     options = {
         "--training.numerics=compact": compact,
         "--snapshot.copies=1": replace(job, copies=1),
@@ -222,6 +240,6 @@ def advice(job: JobSize) -> str:
     remedy = next((option for option, changed in options.items() if fits(job, sharded(changed, nccl=False))), "")
     if not remedy:
         remedy = f"at least {wanted} workers" if (wanted := workers_needed(job)) else "devices with more memory"
-    device = f"{_gb(shard.device_bytes)} {room}"
+    device = f"{_gb(shard.device_bytes)} {capacity}"
     host = f"{_gb(shard.host_bytes)} of {_gb(job.host_memory)} GB"
     return f"It doesn't fit, even sharded. Use {remedy}: a worker needs {device} on its device, and {host} on its host."

@@ -79,14 +79,14 @@ def _for_unedited_script(fault: Fault) -> Fault:
 
 def _scenario_of(arguments: argparse.Namespace) -> Scenario:
     """Return the scenario that the arguments describe: one fault of a kind with its ranks, or else a file's faults."""
-    keys = {key: value for key in Wrong.own_keys() if (value := getattr(arguments, key)) is not None}
+    fault_options = {key: value for key in Wrong.own_keys() if (value := getattr(arguments, key)) is not None}
     kind = arguments.scenario
     if arguments.ranks:
         if kind not in KINDS:
             raise ConfigError("SCENARIO", kind, f"before ranks, give a kind of fault: {', '.join(KINDS)}")
-        fault = {"what": kind, "ranks": arguments.ranks, **keys}
+        fault = {"what": kind, "ranks": arguments.ranks, **fault_options}
         return from_values({"fault": [fault]}, kind)
-    if keys or (kind in KINDS and not Path(kind).is_file()):
+    if fault_options or (kind in KINDS and not Path(kind).is_file()):
         raise ConfigError("RANK", "missing", "name a kind of fault and its victims, as in: inject wrong 2 --rate 0.1")
     return read_scenario(arguments.scenario, "SCENARIO")
 

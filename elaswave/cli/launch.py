@@ -93,12 +93,14 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     rehearse(config, say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None
-        is_chosen = "folder" in config.run.model_fields_set
-        parent = Path(config.run.folder if is_chosen else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS)
+        has_explicit_folder = "folder" in config.run.model_fields_set
+        parent = Path(
+            config.run.folder if has_explicit_folder else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS
+        )
         folder = run_folder.create(parent, config.run.name, space_bytes=space_needed(config))
         if hosts is not None:
             hosts.router.keep(folder)
-        started = _copy_into_run(arguments.config, folder / CONFIG_COPY)
+        config_copy = _copy_into_run(arguments.config, folder / CONFIG_COPY)
         faults = (
             None if arguments.faults is None or replay else _copy_into_run(arguments.faults, folder / SCENARIO_COPY)
         )
@@ -108,7 +110,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
             port=port,
             log_dir=str(folder / "logs"),
             started_by=started_by,
-            command=("-m", TRAINER_MODULE, "--config", started, *overrides),
+            command=("-m", TRAINER_MODULE, "--config", config_copy, *overrides),
             environment=_environment(config, folder, faults, is_single_host=hosts is None),
             hosts=hosts,
         )

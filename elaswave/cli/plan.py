@@ -171,15 +171,15 @@ def run(argv: Sequence[str]) -> int:
     per_node = _positive("--per-node", arguments.per_node, config.parallelism.stages)
     footprint = footprint_of(config)
     before = forecast(config, footprint, view_of(range(workers), per_node, 1))
-    shown = [LEGEND, *_plan_table("before" if lost else "plan", before, workers, frozenset())]
-    shown += memory_table(config, footprint, [*before.memory.values()], runtime_bytes(config, before.view))
+    output = [LEGEND, *_plan_table("before" if lost else "plan", before, workers, frozenset())]
+    output += memory_table(config, footprint, [*before.memory.values()], runtime_bytes(config, before.view))
     if lost:
-        left = view_of(sorted(set(range(workers)) - lost), per_node, 2)
-        after = forecast(config, footprint, left, before.view)
-        shown += _plan_table("after", after, workers, lost)
-        shown += _facts(config, footprint, before, after)
+        shrunk_view = view_of(sorted(set(range(workers)) - lost), per_node, 2)
+        after = forecast(config, footprint, shrunk_view, before.view)
+        output += _plan_table("after", after, workers, lost)
+        output += _facts(config, footprint, before, after)
     console = Console()
-    for part in shown:
+    for part in output:
         console.print(part, highlight=False)
     return 0
 
@@ -223,13 +223,13 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
     index = {member.rank: number for number, member in enumerate(forecast.view.members)}
     for stage, members in enumerate(plan.stages):
         ranks = range(stage, workers, num_stages)
-        usual = Counter(plan.layers[member] for member in members).most_common(1)
-        layers = usual[0][0] if usual else ()  # the layers that most workers of this stage have
+        most_common = Counter(plan.layers[member] for member in members).most_common(1)
+        layers = most_common[0][0] if most_common else ()  # the layers that most workers of this stage have
         if is_summary:
             cells = [_stage_summary(forecast, members, len(lost.intersection(ranks)))]
         else:
-            gone = {rank: Text(f"{rank}: failed", style="red") for rank in lost}
-            cells = [gone.get(rank) or _cell(forecast, rank, index[rank], layers) for rank in ranks]
+            failed_cells = {rank: Text(f"{rank}: failed", style="red") for rank in lost}
+            cells = [failed_cells.get(rank) or _cell(forecast, rank, index[rank], layers) for rank in ranks]
         table.add_row(str(stage), number_ranges(layers), *cells, *[Text()] * (len(table.columns) - 2 - len(cells)))
     clocks = [] if forecast.clocks is None else [Text(f"clocks of simulated devices: {forecast.clocks.reason}")]
     return [table, Text(plan.reason), *clocks, Text()]

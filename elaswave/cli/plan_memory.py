@@ -49,9 +49,9 @@ def memory_table(
     table = Table("", title=title, title_justify="left", box=None, pad_edge=False)
     for heading in ("largest worker", "whole job", "bytes a parameter"):
         table.add_column(heading, justify="right")
-    for purpose, (of_largest, of_all) in rows.items():
-        if of_all:
-            table.add_row(purpose, size(of_largest), size(of_all), f"{of_all / max(parameters, 1):,.1f}")
+    for purpose, (worker_bytes, job_bytes) in rows.items():
+        if job_bytes:
+            table.add_row(purpose, size(worker_bytes), size(job_bytes), f"{job_bytes / max(parameters, 1):,.1f}")
     notes = []
     if not footprint.has_activations:
         notes.append("Activations are not included, as those of this model can't be counted without its data.")

@@ -29,14 +29,14 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
 
     `say` prints a line.
     """
-    texts = [entry for entry in data_sources(config) if entry[1] in ("text", "tokens", "datasets")]
-    for key, source, path in texts:
+    text_sources = [entry for entry in data_sources(config) if entry[1] in ("text", "tokens", "datasets")]
+    for key, source, path in text_sources:
         if not _is_slow(config, source):
             tokens.check_tokens(config, key, source, path)
     names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
     names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
     has_user_code = any(":" in name for name in names)  # the user's classes are named as module:Class
-    if has_user_code or any(_is_slow(config, source) for _, source, _ in texts):
+    if has_user_code or any(_is_slow(config, source) for _, source, _ in text_sources):
         _try_out_in_child(config, USER_CODE_TIMEOUT_S if has_user_code else None, say)
 
 

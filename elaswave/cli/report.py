@@ -97,11 +97,11 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
     if run.script is not None:
         return [*script_facts(run, run.script), *_warnings(report), _verdict(report)]
     mttrs_s = report.mttrs_s
-    last = ledger.steps[-1] if ledger.steps else None
+    last_step = ledger.steps[-1] if ledger.steps else None
     trained = f"{ledger.samples} trained, {ledger.samples_lost} lost, {ledger.duplicate_samples} twice"
     rows = [
         ("steps", f"{report.last_step} {report.steps_text()}"),
-        ("final loss", "-" if last is None or last.loss is None else f"{last.loss:.6g}"),
+        ("final loss", "-" if last_step is None or last_step.loss is None else f"{last_step.loss:.6g}"),
         *(("held out", held_out_summary(series)) for series in by_set(report.history.held_out).values()),
         (ledger.unit, trained),
     ]
@@ -112,13 +112,13 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
             "" if run.goodput is None else f"; goodput {percent(run.goodput)} (the time not lost to interruptions)"
         )
         rows.append(("rate", ", ".join(filter(None, (rate, report.healthy_share_text()))) + goodput))
-    if report.status.is_ongoing and (left := run.time_left_text()):
-        rows.append(("time", left))
+    if report.status.is_ongoing and (time_left := run.time_left_text()):
+        rows.append(("time", time_left))
     if run.trace:
         rows.append(("spot trace", trace_text(run.trace)))
     if mttrs_s:
-        of_several = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
-        rows.append(("MTTR", f"{duration(median(mttrs_s))}{of_several}, from a failure to the end of its step"))
+        statistics = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
+        rows.append(("MTTR", f"{duration(median(mttrs_s))}{statistics}, from a failure to the end of its step"))
     rows.extend(
         (
             "repaired",
@@ -139,8 +139,8 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         rows.append(("collectives", backends))
     if report.energy is not None:
         rows.append(("energy", f"{energy_text(report.energy)} ({report.energy.label.partition(', ')[2]})"))
-    if last is not None and last.digest is not None:
-        rows.append(("state digest", last.digest))
+    if last_step is not None and last_step.digest is not None:
+        rows.append(("state digest", last_step.digest))
     if report.comparison is not None:
         rows.append(("reference", report.comparison.reason))
     return [*rows, _verdict(report)]

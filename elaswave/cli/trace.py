@@ -218,25 +218,27 @@ class Player:
 
     def results(self) -> dict[str, float] | None:
         """Return goodput and other figures for the field `trace` of the event `ended`; None before the first step."""
-        kept = self._ledger.kept(self._run.step)
-        offered_s = sum(seconds * workers for seconds, workers in self._capacity)
-        if not (sum(kept) and offered_s):
+        useful_s = self._ledger.kept(self._run.step)
+        available_s = sum(seconds * workers for seconds, workers in self._capacity)
+        if not (sum(useful_s) and available_s):
             return None
-        checkpoint_s = self._config.checkpoint.every_steps * sum(kept) / len(kept)  # worker-seconds between checkpoints
+        checkpoint_s = (
+            self._config.checkpoint.every_steps * sum(useful_s) / len(useful_s)
+        )  # worker-seconds between checkpoints
         restart_s = median(self._starts_s)
         has_notice = self._replay.notice_s > 0
-        fixed = best_fixed_size(self._capacity, lambda size: checkpoint_s / size, restart_s, has_notice=has_notice)
+        best_fixed = best_fixed_size(self._capacity, lambda size: checkpoint_s / size, restart_s, has_notice=has_notice)
         return {
             "ticks": self._played_ticks,
             "all_ticks": self._num_ticks,
             "runs": self._num_runs,
             "fallbacks": self._num_fallbacks,
-            "goodput": sum(kept) / offered_s,
-            "lost": self._ledger.lost_s / offered_s,
+            "goodput": sum(useful_s) / available_s,
+            "lost": self._ledger.lost_s / available_s,
             "lost_steps": self._ledger.lost_steps,
-            "fixed_size": fixed.size,
-            "fixed_goodput": fixed.done_s / offered_s,
-            "fixed_lost": fixed.lost_s / offered_s,
+            "fixed_size": best_fixed.size,
+            "fixed_goodput": best_fixed.done_s / available_s,
+            "fixed_lost": best_fixed.lost_s / available_s,
         }
 
 

@@ -46,17 +46,17 @@ def trial_of_command(trial: Trial, workers: int | None) -> Iterator[tuple[Trial,
     log.info(f"{name}, until it calls torchrun or begins to train")
     folder = trial.folder / "command"
     with trial.sandbox(folder) as sandbox:
-        given = trial.environment() | sandbox | _variables_for_site(trial, folder)
-        start = _run_until_start(trial, folder, given)
+        environment = trial.environment() | sandbox | _variables_for_site(trial, folder)
+        start = _run_until_start(trial, folder, environment)
         if start is not None and not is_worker_itself(start, trial.words):
             if problem := why_unusable(start):
                 raise ConfigError("SCRIPT", name, problem)
-            inner = replace(trial, words=start.words, workers=workers or start.workers or trial.workers)
+            script_trial = replace(trial, words=start.words, workers=workers or start.workers or trial.workers)
             with (
                 contextlib.chdir(start.folder),
-                patch.dict(os.environ, _as_changed(given, start.environment, str(folder)), clear=True),
+                patch.dict(os.environ, _as_changed(environment, start.environment, str(folder)), clear=True),
             ):
-                yield replace(inner, earlier_sandboxes=[sandbox]), _row_of(name, start)
+                yield replace(script_trial, earlier_sandboxes=[sandbox]), _row_of(name, start)
             return
     yield trial, Row("command", "", "", f"{name} has not called torchrun, so each worker runs it")
 
@@ -111,7 +111,7 @@ def _run_until_start(trial: Trial, folder: Path, environment: Mapping[str, str])
     doesn't come that far raises ConfigError.
     """
     program = trial.words[0]
-    found = folder / site_hook.START_FILE
+    start_file = folder / site_hook.START_FILE
     log_file = folder / "output.log"
     deadline = Deadline(trial.timeout_s)
     with log_file.open("w") as output:
@@ -130,13 +130,13 @@ def _run_until_start(trial: Trial, folder: Path, environment: Mapping[str, str])
                 return None
             raise ConfigError("SCRIPT", program, f"can't be started: {error.strerror}") from None
     try:
-        while (status := command.poll()) is None and not (found.exists() or deadline.passed()):
+        while (status := command.poll()) is None and not (start_file.exists() or deadline.passed()):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 command.wait(POLL_S)
     finally:
         trial.end_processes(command)
-        text = found.read_text() if found.exists() else ""
-        for path in (found, *folder.glob("*.partial")):
+        text = start_file.read_text() if start_file.exists() else ""
+        for path in (start_file, *folder.glob("*.partial")):
             path.unlink(missing_ok=True)  # the variables in it may be secret
     if text:
         return Start(**json.loads(text))
@@ -155,14 +155,14 @@ def _is_python(program: str) -> bool:
     return False
 
 
-def _as_changed(given: Mapping[str, str], found: Mapping[str, str], site: str) -> dict[str, str]:
+def _as_changed(given: Mapping[str, str], passed_on: Mapping[str, str], site: str) -> dict[str, str]:
     """Return this process's variables, with the changes that a toolkit's command has made to its environment.
 
-    The command got `given`, and passed on `found`. `site`, the folder of the doctor's hook, is left out of PYTHONPATH.
+    The command got `given`, and gave `passed_on`. `site`, the folder of the doctor's hook, is left out of PYTHONPATH.
     """
-    changed = {name: value for name, value in found.items() if given.get(name) != value}
+    changed = {name: value for name, value in passed_on.items() if given.get(name) != value}
     if "PYTHONPATH" in changed:
         changed["PYTHONPATH"] = os.pathsep.join(
-            entry for entry in found["PYTHONPATH"].split(os.pathsep) if entry != site
+            entry for entry in passed_on["PYTHONPATH"].split(os.pathsep) if entry != site
         )
-    return {name: value for name, value in os.environ.items() if name in found} | changed
+    return {name: value for name, value in os.environ.items() if name in passed_on} | changed

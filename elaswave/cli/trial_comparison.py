@@ -103,8 +103,8 @@ def compared_rows(runs: Trainings) -> Iterator[Row]:
 def _rows_of_values(runs: Trainings) -> Iterator[Row]:
     """Yield the rows for the values that chance may change: the size of an update, losses and evaluations."""
     yield replace(_compared(runs, attrgetter("updates"), runs.excuse), what="size of an update")
-    yield _gravest("logged losses", dict(_losses(runs)), NO_LOSS)
-    yield _gravest("evaluation", dict(_evaluations(runs)), NO_EVALUATION)
+    yield _worst_row("logged losses", dict(_losses(runs)), NO_LOSS)
+    yield _worst_row("evaluation", dict(_evaluations(runs)), NO_EVALUATION)
 
 
 def _number_of_updates(stock: Training, ours: Training) -> Row:
@@ -116,15 +116,15 @@ def _number_of_updates(stock: Training, ours: Training) -> Row:
     counts = stock.final_updates, ours.final_updates
     if counts != (None, None):
         shown = [f"more than {STEPS}" if count is None else str(count) for count in counts]
-        return _exactly(what, shown[0], shown[1], "counted until the script's end")
+        return _exact_comparison_row(what, shown[0], shown[1], "counted until the script's end")
     for subject, remark in PLAN_REMARKS.items():
         if subject in stock.plans and subject in ours.plans:
             shown = [", ".join(f"{count:.0f}" for count in run.plans[subject]) for run in (stock, ours)]
-            return _exactly(what, shown[0], shown[1], remark)
+            return _exact_comparison_row(what, shown[0], shown[1], remark)
     return Row(what, "-", "-", "not compared: neither a framework nor a prepared loader tells it", is_compared=False)
 
 
-def _exactly(what: str, stock: str, ours: str, remark: str) -> Row:
+def _exact_comparison_row(what: str, stock: str, ours: str, remark: str) -> Row:
     """Return a row for two values that must be equal: under torchrun (`stock`) and under elaswave (`ours`)."""
     return Row(what, stock, ours, f"{'agrees' if stock == ours else 'DIFFERS'}: {remark}", is_problem=stock != ours)
 
@@ -133,7 +133,7 @@ def _losses(runs: Trainings) -> Iterator[tuple[str, Row]]:
     """Yield the name of each logged loss, and a row that compares it between torchrun and elaswave."""
     excuse = runs.excuse or ("torchrun logs only the last batch of a step" if runs.stock.logs_samples else "")
     for name in runs.stock.losses:
-        yield name, _compared_report(runs, partial(_loss_of, name), excuse)
+        yield name, _compare_reported_metric(runs, partial(_loss_of, name), excuse)
 
 
 def _loss_of(name: str, training: Training) -> Series:
@@ -144,7 +144,7 @@ def _evaluations(runs: Trainings) -> Iterator[tuple[str, Row]]:
     """Yield a name and a comparison row for each evaluated number, at each step on its own."""
     for name, series in runs.stock.evaluations.items():
         for step in series:
-            row = _compared_report(runs, partial(_evaluation_of, name, step), runs.excuse, has_steps=False)
+            row = _compare_reported_metric(runs, partial(_evaluation_of, name, step), runs.excuse, has_steps=False)
             yield f"{name} after step {step}" if step else f"{name} before step 1", row
 
 
@@ -154,25 +154,25 @@ def _evaluation_of(name: str, step: int, training: Training) -> Series:
     return {step: series[step]} if step in series else {}
 
 
-def _gravest(what: str, rows: Mapping[str, Row], without_rows: str) -> Row:
+def _worst_row(what: str, rows: Mapping[str, Row], without_rows: str) -> Row:
     """Sum up the rows of many named numbers in one row, which shows the gravest result.
 
     Without any rows, its remark is `without_rows`.
     """
     if not rows:
         return Row(what, "-", "-", without_rows, is_compared=False)
-    name, row = min(rows.items(), key=lambda item: _harmlessness(item[1]))
-    alike = sum(_harmlessness(other) == _harmlessness(row) for other in rows.values())
-    others = f" ({alike} of {len(rows)} numbers)" if len(rows) > 1 else ""
+    name, row = min(rows.items(), key=lambda item: _severity_key(item[1]))
+    num_with_same_result = sum(_severity_key(other) == _severity_key(row) for other in rows.values())
+    others = f" ({num_with_same_result} of {len(rows)} numbers)" if len(rows) > 1 else ""
     return replace(row, what=what, remark=f"{name}: {row.remark}{others}")
 
 
-def _harmlessness(row: Row) -> tuple[bool, bool, bool]:
+def _severity_key(row: Row) -> tuple[bool, bool, bool]:
     """Return a sort key that puts the gravest row first: problems, then uncompared rows, then rough agreement."""
     return not row.is_problem, row.is_compared, row.remark.startswith("agrees")
 
 
-def _compared_report(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = True) -> Row:
+def _compare_reported_metric(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = True) -> Row:
     """Compare a number that the script reports, and call it not comparable if chance may explain a difference.
 
     A number that the script has chosen may be anything, such as a time or the share of rare hits. The arguments are as

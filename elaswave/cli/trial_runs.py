@@ -169,8 +169,8 @@ class Trial:
         parent = self.folder / name
         folder = run_folder.create(parent, "trial", option="--runs")
         job = self._job_spec(folder, job_variables(folder, spares=0, faults=None) | {SETTINGS_VARIABLE: settings})
-        of_user = CHECKPOINT_VARIABLE_PREFIX, ELASTICITY_VARIABLE, FAULTS
-        environment = {key: value for key, value in agent_environment(job).items() if not key.startswith(of_user)}
+        user_prefixes = CHECKPOINT_VARIABLE_PREFIX, ELASTICITY_VARIABLE, FAULTS
+        environment = {key: value for key, value in agent_environment(job).items() if not key.startswith(user_prefixes)}
         log = parent / "output.log"
         launcher = _start(torchrun_words(job, 0), environment, log, None)
         deadline = Deadline(self.timeout_s)

@@ -76,8 +76,8 @@ def _cost_row(what: str, stock: float | None, ours: float, text_of: Callable[[An
 
 def attention_rows(output: str) -> Iterator[Row]:
     """Yield a row with the price of deterministic attention, if the job with this output has told one."""
-    if told := re.search(rf"elaswave: {SUBJECT} (.*)", output):
-        yield Row(SUBJECT, "", "", told[1])
+    if match := re.search(rf"elaswave: {SUBJECT} (.*)", output):
+        yield Row(SUBJECT, "", "", match[1])
 
 
 def step_to_kill(committed: Sequence[int]) -> int:
@@ -101,11 +101,11 @@ def checkpoint_to_follow(healthy: TrialRun) -> Milestone | None:
 
     It is the newest one of the run without faults that leaves a new worker some steps, or else the first.
     """
-    saved = [
+    checkpoints = [
         entry for entry in healthy.milestones if entry.what == Reached.CHECKPOINT and entry.step < healthy.last_step
     ]
-    early = [entry for entry in saved if entry.step + KILLED_STEP <= healthy.last_step]
-    return early[-1] if early else next(iter(saved), None)
+    early_enough = [entry for entry in checkpoints if entry.step + KILLED_STEP <= healthy.last_step]
+    return early_enough[-1] if early_enough else next(iter(checkpoints), None)
 
 
 def kill_of_main(healthy: TrialRun) -> Kill:
@@ -139,9 +139,11 @@ def main_worker_row(healthy: TrialRun, killed: TrialRun, kill: Kill) -> Row:
         return Row(what, "", "-", f"the run has stopped before the kill in step {kill.step}", is_compared=False)
     if not _is_replaced(healthy, killed):
         return Row(what, "", "-", f"{when}, no replacement has come by step {_last_commit(killed)}", is_compared=False)
-    bits = _bits_row(healthy, killed, kill.step)
-    remark = f"bitwise identical {bits.remark}" if bits.ours == "yes" else f"the result: {bits.remark}"
-    return replace(bits, what=what, ours="yes", remark=f"{when}; {remark}")
+    bitwise_row = _bits_row(healthy, killed, kill.step)
+    remark = (
+        f"bitwise identical {bitwise_row.remark}" if bitwise_row.ours == "yes" else f"the result: {bitwise_row.remark}"
+    )
+    return replace(bitwise_row, what=what, ours="yes", remark=f"{when}; {remark}")
 
 
 def _failure_of(killed: TrialRun) -> str:
@@ -158,8 +160,10 @@ def _problem_after(kill: Kill, healthy: TrialRun, killed: TrialRun) -> str:
         return why
     if healthy.has_ended and _last_commit(killed) > _last_commit(healthy):
         return f"the training goes on; without the kill it ends after step {_last_commit(healthy)}"
-    ends = [entry.step for entry in killed.milestones if entry.what == Reached.END_OF_LOOP]
-    if (end := min(ends, default=_last_commit(killed) if killed.has_ended else kill.last_step)) < kill.last_step:
+    loop_end_steps = [entry.step for entry in killed.milestones if entry.what == Reached.END_OF_LOOP]
+    if (
+        end := min(loop_end_steps, default=_last_commit(killed) if killed.has_ended else kill.last_step)
+    ) < kill.last_step:
         return f"the training has ended after step {end}; without the kill it comes to step {_last_commit(healthy)}"
     commits = killed.history.commits
     last_step = _last_commit(killed)
@@ -176,14 +180,14 @@ def end_row(healthy: TrialRun) -> Row:
         return Row(what, "", "reached")
     texts = {entry.what: entry.text for entry in healthy.milestones}
     lines = ", ".join(
-        short_path(place).rpartition("-packages/")[2] for place in texts.get(Reached.LINES, "").splitlines()
+        short_path(location).rpartition("-packages/")[2] for location in texts.get(Reached.LINES, "").splitlines()
     )
-    ahead = "what follows the training" + (f" ({lines})" if lines else "")
+    untested = "what follows the training" + (f" ({lines})" if lines else "")
     if not (healthy.has_ended or Reached.END_OF_LOOP in texts):
-        ahead = f"all after step {STEPS if why_not_elastic(healthy) else _last_commit(healthy)}, and {ahead}"
+        untested = f"all after step {STEPS if why_not_elastic(healthy) else _last_commit(healthy)}, and {untested}"
     if Reached.NETWORK in texts:
-        ahead = f"a connection to {texts[Reached.NETWORK]}, {ahead}"
-    remark = f"not tried: {ahead}; a script with at most {STEPS} updates runs to its end"
+        untested = f"a connection to {texts[Reached.NETWORK]}, {untested}"
+    remark = f"not tried: {untested}; a script with at most {STEPS} updates runs to its end"
     return Row(what, "", "not reached", remark, is_compared=False)
 
 

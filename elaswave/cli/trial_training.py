@@ -41,10 +41,14 @@ def training_of(
     After a fallback, only the second start counts. Optimizers that only try a few steps don't count.
     """
     measurements, observations = _of_compared_updates(measurements, observations)
-    lengths = Counter((entry.pid, entry.series) for entry in measurements)
+    steps_per_optimizer = Counter((entry.pid, entry.series) for entry in measurements)
     # Keep the optimizers with more than half as many steps as the busiest one.
-    lasting = [entry for entry in measurements if 2 * lengths[entry.pid, entry.series] > max(lengths.values())]
-    counted = [entry for entry in lasting if not entry.is_elastic] or lasting
+    of_main_optimizers = [
+        entry
+        for entry in measurements
+        if 2 * steps_per_optimizer[entry.pid, entry.series] > max(steps_per_optimizer.values())
+    ]
+    counted = [entry for entry in of_main_optimizers if not entry.is_elastic] or of_main_optimizers
     if not counted:
         return None
     by_step = grouped((entry.step, entry) for entry in counted)

@@ -166,7 +166,8 @@ class EWC:
         It omits the constant that arises when the terms of several tasks are merged, which has no gradient.
         """
         penalties = [
-            (importance * (weights[name] - anchor).square()).sum() for name, (importance, anchor) in self.springs.items()
+            (importance * (weights[name] - anchor).square()).sum()
+            for name, (importance, anchor) in self.springs.items()
         ]
         return torch.stack(penalties).sum() * (self.strength / 2) if penalties else torch.zeros(())
 

@@ -90,9 +90,9 @@ def decide(rows: Sequence[Sequence[Any]]) -> Fates:
         failures = [part for part in parts if part.state == PartState.FAILED]
         if any(part.state in (PartState.WRITING, PartState.COMPLETING) for part in parts):
             open_steps.add(step)
-        elif step > saved_step and (whole := _whole_attempt(parts)):
+        elif step > saved_step and (all_parts := _whole_attempt(parts)):
             open_steps.add(step)
-            ready[step] = whole
+            ready[step] = all_parts
         elif failures and step not in saved_steps:
             failed[step] = _describe(failures)
         elif is_writing and step > saved_step:  # a part may be on its way from a device

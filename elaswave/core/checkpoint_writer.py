@@ -163,13 +163,13 @@ class CheckpointWriter:
                 parts[job.save.step] = PartReport(job.save.step, state, self._worker)
         is_writing = is_copying or self._writer.save is not None
         # A worker may have written several parts of one checkpoint; each gets its own report.
-        further = [
+        further_parts = [
             parts[step]._replace(number=number)
             for step, (_, outcome) in self._parts.items()
             if outcome.part is not None
             for number in outcome.part.further
         ]
-        return SaveReport(int(is_writing), self._interrupted_step, self.saved_step, [*parts.values(), *further])
+        return SaveReport(int(is_writing), self._interrupted_step, self.saved_step, [*parts.values(), *further_parts])
 
     def _report_of(self, outcome: Outcome) -> PartReport:
         """Return what the other members are told about this worker's part of a checkpoint: written, or failed."""
@@ -189,10 +189,10 @@ class CheckpointWriter:
         committed. `informs_user` is true on the one worker that prints the messages.
         """
         fates = self._follow(decide(reports), informs_user=informs_user)
-        lost = fates.lost_step
-        self.due_step = step if lost else None
-        message = f"a failure has interrupted the checkpoint of step {lost}; step {step} is saved in its place"
-        self._interruption = message if 0 < lost < step and informs_user else ""
+        lost_step = fates.lost_step
+        self.due_step = step if lost_step else None
+        message = f"a failure has interrupted the checkpoint of step {lost_step}; step {step} is saved in its place"
+        self._interruption = message if 0 < lost_step < step and informs_user else ""
 
     def finish_saves(self, group: Group, timeout_s: float) -> bool:
         """Wait until each checkpoint is complete or has failed; false if one takes longer. Collective."""

@@ -210,8 +210,8 @@ class Checkpoints(CheckpointWriter):
         config = self._config
         self._keeps_older = is_on and config.num_older > 0 and self.are_on
         if self._keeps_older:
-            is_kept = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
-            self.format = self.format._replace(prune=partial(folders.prune, stays=is_kept))
+            is_spared = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
+            self.format = self.format._replace(prune=partial(folders.prune, stays=is_spared))
 
     def drop_older(self) -> None:
         """Delete the older checkpoints that `keep_older` has spared, as the training is over.
@@ -266,12 +266,12 @@ class Checkpoints(CheckpointWriter):
             return f"It has written no checkpoint. To begin as before: {self.resume_command(folders.AUTO)}"
         if self._config.resume:
             with contextlib.suppress(ConfigError):
-                before = folders.resolve(self._config.resume, self._run_folder)
-                return f"It has written no checkpoint. To resume as before: {self.resume_command(before)}"
+                earlier_checkpoint = folders.resolve(self._config.resume, self._run_folder)
+                return f"It has written no checkpoint. To resume as before: {self.resume_command(earlier_checkpoint)}"
         if self.script_advice and not self.are_on:
             return self.script_advice
-        more = "" if self.are_on else ", and set checkpoint.every_steps"
-        return f"There is no checkpoint: start the job again from step 1{more}"
+        hint = "" if self.are_on else ", and set checkpoint.every_steps"
+        return f"There is no checkpoint: start the job again from step 1{hint}"
 
     def newest(self) -> Path | None:
         """Return this run's newest complete checkpoint, or None; if the storage fails, the last one known as saved."""
@@ -357,8 +357,8 @@ def find_undamaged(
         with contextlib.suppress(ConfigError):  # all raise it below
             # This first search only collects the damage of each folder that it looks at.
             find(lambda folder: damages.setdefault(str(folder), check(folder)))
-    agreed = gather_json(group, damages)[0]
-    chosen = find(lambda folder: agreed.get(str(folder), ""))
+    damages_of_rank_0 = gather_json(group, damages)[0]
+    chosen = find(lambda folder: damages_of_rank_0.get(str(folder), ""))
     if len(set(gather_json(group, chosen and chosen.name))) > 1:
         raise WorkersDiffer(RESUME_SETTING, str(chosen or folders.AUTO), NOT_SHARED)
     return chosen

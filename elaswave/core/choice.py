@@ -74,10 +74,17 @@ def _time_after_shrinking(outlook: Outlook) -> float:
     without_spare_s = outlook.shrink_s + _steps_s(outlook.steps_left, outlook.step_shrunk_s)
     if math.isinf(without_spare_s) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
         return without_spare_s
-    before = min(math.ceil(max(outlook.arrival_s - outlook.shrink_s, 0.0) / outlook.step_shrunk_s), outlook.steps_left)
-    rest = outlook.steps_left - before
-    grown = outlook.shrink_s + before * outlook.step_shrunk_s + outlook.admit_s + _steps_s(rest, outlook.step_full_s)
-    return min(without_spare_s, grown)
+    steps_before_spare = min(
+        math.ceil(max(outlook.arrival_s - outlook.shrink_s, 0.0) / outlook.step_shrunk_s), outlook.steps_left
+    )
+    steps_with_spare = outlook.steps_left - steps_before_spare
+    with_spare_s = (
+        outlook.shrink_s
+        + steps_before_spare * outlook.step_shrunk_s
+        + outlook.admit_s
+        + _steps_s(steps_with_spare, outlook.step_full_s)
+    )
+    return min(without_spare_s, with_spare_s)
 
 
 def _steps_s(count: int, step_s: float) -> float:

@@ -83,7 +83,7 @@ FOR_GOOD = (
 )
 
 
-def _is_of_device(error: Exception) -> bool:
+def _is_device_failure(error: Exception) -> bool:
     """Return whether an error means that the device itself has failed, so that no other backend would help."""
     return isinstance(error, getattr(torch, "AcceleratorError", ()))
 
@@ -223,15 +223,15 @@ class CollectiveBackend:
         error, if it had one. Raises PeerLost if unchecked results of asynchronous collectives may have been used.
         """
         groups = [*(self._groups or {}).values()]
-        balances = list[Balance]()
+        checksums = list[Balance]()
         try:
-            balances = [
+            checksums = [
                 group.checksums.take_balance(self._communicator.await_device) for group in groups if group.checksums
             ]
             for group in groups:
                 group.confirm()  # an abort leaves wrong bytes, too
         except RuntimeError as error:
-            if _is_of_device(error):
+            if _is_device_failure(error):
                 raise
             why = f"{type(error).__name__}: {error}"
         rows, summaries = reports.exchange(
@@ -239,15 +239,17 @@ class CollectiveBackend:
             [bool(why), bool(self._unconfirmed), self._steps_to_check],
             "samples",
             wrong=reports.concatenation(
-                map(astuple, balances), lambda rows: wrong_operations([*starmap(Balance, rows)])
+                map(astuple, checksums), lambda rows: wrong_operations([*starmap(Balance, rows)])
             ),
         )
         have_failed, have_enqueued, steps_to_prove = zip(*rows, strict=True)
         if any(have_failed):
             self._fail(why)
-        elif routes := summaries["wrong"]:
+        elif wrong_collectives := summaries["wrong"]:
             self.faults.note_wrong_results()
-            self._rule_out(everyone, f"its {' and '.join(routes)} have given wrong results, which no update has used")
+            self._disable_nccl_for_run(
+                everyone, f"its {' and '.join(wrong_collectives)} have given wrong results, which no update has used"
+            )
             self._report_nccl_off()
         else:
             self._steps_to_check = max(steps_to_prove)  # a recovery may have committed a step on some members only
@@ -289,7 +291,7 @@ class CollectiveBackend:
 
     def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
         """Force a new view after an enqueued collective has failed here, as others may continue or block in it."""
-        if _is_of_device(error):
+        if _is_device_failure(error):
             raise error
         groups = self._unconfirmed
         self.end()
@@ -359,12 +361,12 @@ class CollectiveBackend:
                 return False
             with suppress(DeadlineExceeded):
                 self._communicator.wait(
-                    self._has_forming_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S
+                    self._has_initialization_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S
                 )
         self._give_up(everyone, f"process groups have not formed within {sum(FORMING_PAUSES_S):.0f} s")
         return False
 
-    def _has_forming_ended(self) -> bool:
+    def _has_initialization_ended(self) -> bool:
         """Return whether each of this worker's process groups has either formed or failed to."""
         return self._groups is not None and all(group.state for group in self._groups.values())
 
@@ -419,7 +421,7 @@ class CollectiveBackend:
             self.end()
             raise
         except (RuntimeError, DeadlineExceeded) as error:
-            if _is_of_device(error):
+            if _is_device_failure(error):
                 raise
             self.end()  # frees members that wait for this worker in the process group
             return None, f"{type(error).__name__}: {error}"
@@ -428,7 +430,7 @@ class CollectiveBackend:
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
         """Advance the formation of process groups, and agree on whether to use them from now on."""
         if self._edits != self._communicator.edit_count:
-            self._begin_anew(everyone, device)
+            self._reset_for_new_members(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
             return
         if self._groups is None:
@@ -440,7 +442,7 @@ class CollectiveBackend:
             if self._kind is Collectives.NCCL and device.type == "cuda":
                 self.faults.watch_for_crash(everyone.members[everyone.rank], everyone.size)
             while self._unformed and self._kind is not Collectives.NCCL:  # gloo needs no order
-                self._form_next(device)
+                self._start_next_group(device)
         while self._exchange_progress(everyone, device):
             pass
         if self._agreed and self._kind is Collectives.NCCL and PROVED_STEPS:
@@ -477,11 +479,11 @@ class CollectiveBackend:
         waiting = Counter((name, size) for report in rows for name, size in report["upcoming"])
         due = {(name, size) for (name, size), count in waiting.items() if count >= size}
         if due.intersection(upcoming):
-            self._form_next(device)
+            self._start_next_group(device)
         self._agreed = not waiting and all_states <= {TorchGroup.READY}
         return bool(due)
 
-    def _begin_anew(self, everyone: Group, device: torch.device) -> None:
+    def _reset_for_new_members(self, everyone: Group, device: torch.device) -> None:
         """Abandon the process groups after a membership change, and agree on how often they have failed.
 
         Only failures with exactly these members count. NCCL is given up if two members share a GPU, or if one knows
@@ -499,11 +501,11 @@ class CollectiveBackend:
         self._successes = 0
         self._unconfirmed = []
         if any(reasons):
-            self._rule_out(everyone, max(reasons))  # any nonempty reason, but the same on all members
+            self._disable_nccl_for_run(everyone, max(reasons))  # any nonempty reason, but the same on all members
         elif len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
             self._give_up(everyone, "two workers share a GPU")
 
-    def _rule_out(self, everyone: Group, why: str) -> None:
+    def _disable_nccl_for_run(self, everyone: Group, why: str) -> None:
         """Use the built-in transport for the rest of the run; the first member will say why, once."""
         self._must_report_nccl_off |= everyone.rank == 0 and not self._why_ruled_out
         self._why_ruled_out = why
@@ -533,7 +535,7 @@ class CollectiveBackend:
             self._tell_failure(why, "tries again when they have")
         return not any(is_blocked for (is_blocked,) in gather_rows(everyone, [self._is_blocked]))
 
-    def _form_next(self, device: torch.device) -> None:
+    def _start_next_group(self, device: torch.device) -> None:
         """Begin to form the next process group in the background."""
         assert self._groups is not None
         if self._kind is Collectives.NCCL and device.type == "cuda":

@@ -97,13 +97,13 @@ def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], r
     for worker, key, seconds, work in rows:
         pace = seconds / work / _slowness_divisor(suspicions[worker], rules)
         paces[key] = (*paces.get(key, ()), pace)[-WINDOW:]
-    links = {worker: link_paces for worker, link_paces in agreed.links.items() if worker in members}
+    message_paces = {worker: link_paces for worker, link_paces in agreed.links.items() if worker in members}
     for report in reports:
         took_ns, work = report.messages
         if work > 0:
-            links[report.worker_id] = (*links.get(report.worker_id, ()), took_ns / 1e9 / work)[-WINDOW:]
+            message_paces[report.worker_id] = (*message_paces.get(report.worker_id, ()), took_ns / 1e9 / work)[-WINDOW:]
     history = _digest(agreed.history, step, [(report.worker_id, report.rows, report.messages) for report in reports])
-    return replace(agreed, step=step, history=history, paces=paces, suspicions=suspicions, links=links)
+    return replace(agreed, step=step, history=history, paces=paces, suspicions=suspicions, links=message_paces)
 
 
 def _update_suspicions(
@@ -118,21 +118,23 @@ def _update_suspicions(
     A new layer's expected time is that of the faster half of the members: if two members share it and one is slow,
     their mean would make neither stand out.
     """
-    now = grouped((key, seconds / work) for _, key, seconds, work in rows)
-    expected = {key: median(paces[key]) if key in paces else median_low(measured) for key, measured in now.items()}
-    took = dict[str, float]()
-    usual = dict[str, float]()
+    measured_paces = grouped((key, seconds / work) for _, key, seconds, work in rows)
+    expected = {
+        key: median(paces[key]) if key in paces else median_low(measured) for key, measured in measured_paces.items()
+    }
+    actual_s = dict[str, float]()
+    expected_s = dict[str, float]()
     for worker, key, seconds, work in rows:
-        took[worker] = took.get(worker, 0.0) + seconds
-        usual[worker] = usual.get(worker, 0.0) + expected[key] * work
-    if not took:
+        actual_s[worker] = actual_s.get(worker, 0.0) + seconds
+        expected_s[worker] = expected_s.get(worker, 0.0) + expected[key] * work
+    if not actual_s:
         return dict(before)
-    judged = {worker: suspicion if worker in took else _faded(suspicion) for worker, suspicion in before.items()}
-    ratios = {worker: took[worker] / usual[worker] for worker in took}
-    ordinary = median_low(ratios.values())
+    updated = {worker: suspicion if worker in actual_s else _faded(suspicion) for worker, suspicion in before.items()}
+    ratios = {worker: actual_s[worker] / expected_s[worker] for worker in actual_s}
+    typical_ratio = median_low(ratios.values())
     for worker, ratio in ratios.items():
-        judged[worker] = _next_suspicion(judged.get(worker, Suspicion()), ratio / ordinary, rules)
-    return judged
+        updated[worker] = _next_suspicion(updated.get(worker, Suspicion()), ratio / typical_ratio, rules)
+    return updated
 
 
 def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
@@ -168,21 +170,21 @@ def _faded(before: Suspicion) -> Suspicion:
 
 def fix_for_plan(agreed: AgreedCosts) -> AgreedCosts:
     """Freeze costs and slowdowns for the next plan; costs change only by `DRIFT` or more, so layers rarely migrate."""
-    used = agreed.costs or agreed.profile.costs
+    planned_costs = agreed.costs or agreed.profile.costs
     measured = _measured_costs(agreed)
-    changed = measured is not None and _drift(used, measured) > DRIFT
+    has_drifted = measured is not None and _drift(planned_costs, measured) > DRIFT
     slow = slowdowns(agreed)
-    return replace(agreed, costs=measured if changed else agreed.costs, slowdowns=slow, considered=slow)
+    return replace(agreed, costs=measured if has_drifted else agreed.costs, slowdowns=slow, considered=slow)
 
 
 def message_cost(agreed: AgreedCosts) -> float:
     """Return the duration of a message in units of the planner's costs; 0 until messages and all layers were timed."""
-    took = message_s(agreed)
+    message_time_s = message_s(agreed)
     measured = _measured_costs(agreed)
-    if took is None or measured is None:
+    if message_time_s is None or measured is None:
         return 0.0
     # The planner's costs are those of one pass, while `measured` sums all kinds of passes.
-    return took * len(PASS_KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
+    return message_time_s * len(PASS_KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
 
 
 def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
@@ -196,10 +198,10 @@ def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
 
 def have_slowdowns_changed(agreed: AgreedCosts) -> bool:
     """Return whether the stragglers, or their slowdowns, have changed enough to look for a better plan."""
-    now = slowdowns(agreed)
-    if now.keys() != agreed.considered.keys():
+    current = slowdowns(agreed)
+    if current.keys() != agreed.considered.keys():
         return True
-    return any(_ratio(now[worker], agreed.considered[worker]) > NEWS_FACTOR for worker in now)
+    return any(_ratio(current[worker], agreed.considered[worker]) > NEWS_FACTOR for worker in current)
 
 
 def pass_times(agreed: AgreedCosts) -> list[list[float | None]]:

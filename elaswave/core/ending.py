@@ -77,9 +77,9 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     deadline = Deadline(timeout_s, member.recorder.clock)
     while set(leaving) & set(client.newest_view.worker_ids()):
         client.wait_view(member.newest_epoch(), deadline)
-    target = member.views.at_boundary(member.newest_epoch())
-    awaits_successor = target is not None and target.paused and target.successor is not None
-    recover(member, client.newest_view.reason, None if awaits_successor else target)
+    next_view = member.views.at_boundary(member.newest_epoch())
+    awaits_successor = next_view is not None and next_view.paused and next_view.successor is not None
+    recover(member, client.newest_view.reason, None if awaits_successor else next_view)
 
 
 def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Collection[str]:
@@ -114,11 +114,11 @@ def _stop_job(member: Member, group: Group) -> None:
     if group.rank == 0:
         member.checkpoints.drop_older()
         last_step = member.config.training.steps
-        of_all = f" of {last_step}" if last_step < ENDLESS and member.engine.loop_number == 1 else ""
+        total_text = f" of {last_step}" if last_step < ENDLESS and member.engine.loop_number == 1 else ""
         advice = member.engine.stop_message()
         if member.checkpoints.of_script.last_failure:
             advice = f"That step could not be saved. {member.checkpoints.advice()}"
-        text = f"stopped after step {member.step}{of_all}. {advice}"
+        text = f"stopped after step {member.step}{total_text}. {advice}"
         member.recorder.emit(Stopped, step=member.step, message=text)
         if not Command.of_this_job().is_elaswave:  # the `elaswave` command prints this text itself
             log.warning(text)

@@ -79,16 +79,16 @@ def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
 
     A verdict's last field says whether the job is refused, or only warned.
     """
-    for folder, of_folder in grouped((finding.folder, finding) for finding in findings).items():
-        setting = of_folder[0].setting
-        needing = [finding for finding in of_folder if finding.is_needed]
-        if unable := next((finding for finding in (*needing, *of_folder) if finding.abilities.problem), None):
+    for folder, folder_findings in grouped((finding.folder, finding) for finding in findings).items():
+        setting = folder_findings[0].setting
+        of_writers = [finding for finding in folder_findings if finding.is_needed]
+        if unable := next((finding for finding in (*of_writers, *folder_findings) if finding.abilities.problem), None):
             text = f"{unable.host} can't write there ({unable.abilities.problem})"
             yield Verdict(setting, folder, f"{text}; name a folder that every node may write to", unable.is_needed)
-        elif len(hosts := {finding.abilities.renames: finding.host for finding in needing}) > 1:
+        elif len(hosts := {finding.abilities.renames: finding.host for finding in of_writers}) > 1:
             text = f"{hosts[True]} can rename folders there, and {hosts[False]} can't; mount it alike on all nodes"
             yield Verdict(setting, folder, text, True)
-        elif unable := next((finding for finding in of_folder if not finding.abilities.deletes), None):
+        elif unable := next((finding for finding in folder_findings if not finding.abilities.deletes), None):
             yield Verdict(setting, folder, f"{unable.host} can't delete files there, so old ones will stay", False)
 
 
@@ -127,16 +127,18 @@ class FolderTrial:
         node = self._member.client.node_id
         own_index = 0 if group is None else group.rank
         nodes, do_write = zip(*_gather(group, [node, writes]), strict=True)
-        speaks_for_node = nodes.index(node) == own_index
+        is_first_on_node = nodes.index(node) == own_index
         has_writer = any(does_write for other, does_write in zip(nodes, do_write, strict=True) if other == node)
         has_other_nodes = len({*nodes}) > 1
-        own_findings = self._try_folders(has_writer=has_writer, leaves_marks=has_other_nodes) if speaks_for_node else []
+        own_findings = (
+            self._try_folders(has_writer=has_writer, leaves_marks=has_other_nodes) if is_first_on_node else []
+        )
         rows = chain.from_iterable(_gather(group, own_findings))
         # JSON has turned the named tuples into lists.
         findings = [Finding._make([*row[:-1], Abilities(*row[-1])]) for row in rows]
         _follow([*judge(findings)], informs_user=own_index == 0)
         if has_other_nodes:
-            self._check_sharing(group, node if speaks_for_node else "", findings)
+            self._check_sharing(group, node if is_first_on_node else "", findings)
 
     def is_shared(self, group: Group, folder: Path, timeout_s: float) -> bool:
         """Tell whether all members see, each in its `folder`, a file that the first one writes. Collective."""
@@ -174,7 +176,7 @@ class FolderTrial:
         """
         to_try = self._all_folders()
         findings = list[Finding]()
-        whereabouts = self._member.client.node_id, self._host
+        node_and_host = self._member.client.node_id, self._host
 
         def try_each() -> None:
             with sandbox_hooks.active.outside_of_sandbox():  # a resumed run replays its steps in there
@@ -182,7 +184,9 @@ class FolderTrial:
                     abilities = storage.try_folder(folder.path)
                     mark = self._write_marker_file(folder.marks) if leaves_marks else ""
                     is_needed = folder.is_needed and has_writer
-                    findings.append(Finding(*whereabouts, str(folder.path), folder.setting, is_needed, mark, abilities))
+                    findings.append(
+                        Finding(*node_and_host, str(folder.path), folder.setting, is_needed, mark, abilities)
+                    )
 
         thread = threading.Thread(target=try_each, name="folder trial", daemon=True)
         thread.start()

@@ -73,12 +73,12 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     path = getattr(main, "__file__", None)
     if path is None or (spec is not None and spec.name == TRAINER_MODULE):
         return {}
-    excused = {_normalized(name) for name in environ.get(MAY_DIFFER, "").split(",")}
+    may_differ = {_normalized(name) for name in environ.get(MAY_DIFFER, "").split(",")}
     argument_values = {SCRIPT: _code_digest(original_of(path, environ))} | argument_identity(peek_arguments())
     return {
         name: value
         for name, value in argument_values.items()
-        if _normalized(name.removeprefix("argument ").removesuffix(" text")) not in excused
+        if _normalized(name.removeprefix("argument ").removesuffix(" text")) not in may_differ
     }
 
 
@@ -245,8 +245,8 @@ def versions(device: str = "cpu") -> dict[str, str]:
 
 def cpu_limits(config: Config) -> dict[str, str]:
     """Return the capabilities that this CPU lacks and the config may need; its results would differ from others'."""
-    keeps = config.training.denormals is Denormals.KEEP
-    return {} if keeps or can_flush() else {DENORMALS: "kept"}
+    keeps_denormals = config.training.denormals is Denormals.KEEP
+    return {} if keeps_denormals or can_flush() else {DENORMALS: "kept"}
 
 
 def digest_of(value: object) -> str:

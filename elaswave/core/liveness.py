@@ -48,11 +48,11 @@ def patience_s(
     if not settings.hang_factor:
         return 0.0
     # The limit for work whose duration can't be predicted.
-    unknown_s = UNKNOWN_SHARE * settings.collective_timeout_s
+    default_limit_s = UNKNOWN_SHARE * settings.collective_timeout_s
     # after the commit the script runs, which may evaluate or write for minutes
     if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or isinstance(point, Phase):
-        return unknown_s
-    return min(unknown_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
+        return default_limit_s
+    return min(default_limit_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
 
 
 class Liveness:

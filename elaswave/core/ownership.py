@@ -81,36 +81,38 @@ class Ownership:
         """
         self._has_rank = True
         lease.held.clear()  # forget the leases of an earlier job that the script has abandoned
-        tried = dict(self._start(records, folder) for records, folder in self._folders.items())
-        for held, event in tried.items() if waits else ():
-            if not event.wait(STORAGE_TIMEOUT_S) and held.has_waited:
-                event.wait(held.timing.expiry_s)  # the thread is waiting for another job's lease to expire
+        first_attempts = dict(self._start(records, folder) for records, folder in self._folders.items())
+        for folder_lease, event in first_attempts.items() if waits else ():
+            if not event.wait(STORAGE_TIMEOUT_S) and folder_lease.has_waited:
+                event.wait(folder_lease.timing.expiry_s)  # the thread is waiting for another job's lease to expire
         self.check()
 
     def _start(self, records: Path, folder: Path) -> tuple[Lease, threading.Event]:
         """Start the thread that keeps a folder's lease; return the lease, and an event set after the first try."""
         job = self._client.newest_view.lineage
-        held = Lease(folder, records, job=job, run=self._run, pids=self._pids, on_wait=self._tell_user)
-        lease.held.append(held)
-        tried = threading.Event()
-        self._threads[held] = threading.Thread(target=self._keep, args=(held, tried), name="lease", daemon=True)
-        self._threads[held].start()
-        return held, tried
+        folder_lease = Lease(folder, records, job=job, run=self._run, pids=self._pids, on_wait=self._tell_user)
+        lease.held.append(folder_lease)
+        first_attempt = threading.Event()
+        self._threads[folder_lease] = threading.Thread(
+            target=self._keep, args=(folder_lease, first_attempt), name="lease", daemon=True
+        )
+        self._threads[folder_lease].start()
+        return folder_lease, first_attempt
 
     def check(self) -> None:
         """Raise NotOwner if a folder is known to be another job's; this touches no file."""
-        for held in self._threads:
-            if held.refusal:
-                raise NotOwner(held.refusal)
+        for folder_lease in self._threads:
+            if folder_lease.refusal:
+                raise NotOwner(folder_lease.refusal)
 
     def confirm(self) -> None:
         """Check on the storage that this job still owns its folders, before a framework writes or deletes there.
 
         Errors of the storage are ignored, and left to the framework.
         """
-        for held in () if self._stopping.is_set() or sandbox_hooks.active.is_sandboxed() else self._threads:
+        for folder_lease in () if self._stopping.is_set() or sandbox_hooks.active.is_sandboxed() else self._threads:
             with suppress(OSError):
-                held.confirm()
+                folder_lease.confirm()
 
     def release(self) -> None:
         """Give up the leases, once the training is over and all its checkpoints are written."""
@@ -118,10 +120,10 @@ class Ownership:
             return
         self._releases = True
         self._stopping.set()
-        for held, thread in self._threads.items():
+        for folder_lease, thread in self._threads.items():
             thread.join(STORAGE_TIMEOUT_S)
-            if held in lease.held and not held.refusal:
-                lease.held.remove(held)
+            if folder_lease in lease.held and not folder_lease.refusal:
+                lease.held.remove(folder_lease)
 
     def close(self, *, has_finished: bool) -> None:
         """Stop renewing the leases as this worker ends; release them only if no other worker continues the job."""

@@ -97,7 +97,11 @@ def _enter_view(
         groups = engine.make_plan(recovery.before, view)
     with member.phase(Phase.RELINK, phases_s):
         _relink(member, view, groups, is_same_view=is_same_view)
-        if engine.takes_newcomers and not is_intact and (newer_view := _compare_measurements(member, recovery, view)):
+        if (
+            engine.takes_newcomers
+            and not is_intact
+            and (newer_view := _replan_or_await_replacement(member, recovery, view))
+        ):
             return newer_view
         if not engine.takes_newcomers and (newer_view := wait_for_standby(member, view)):
             return newer_view
@@ -134,7 +138,7 @@ def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_s
         member.communicator.edit(view.epoch, {peer.worker_id: peer.address for peer in view.members}, all_groups)
 
 
-def _compare_measurements(member: Member, recovery: Recovery, view: View) -> View | None:
+def _replan_or_await_replacement(member: Member, recovery: Recovery, view: View) -> View | None:
     """Exchange measurements; wait for a replacement if that saves time, and replan if costs have changed.
 
     Returns the view with the replacement, if it has arrived.

@@ -142,8 +142,8 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
     if not view.coming:
         return None
     own_row = [member.liveness.losses_after(member.step), round(1e6 * member.engine.patience_for_standby_s())]
-    losses, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
-    return ReplacementWait.to_save_time(member, min(limits_us) / 1e6).next_view() if max(losses) <= 1 else None
+    failure_counts, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
+    return ReplacementWait.to_save_time(member, min(limits_us) / 1e6).next_view() if max(failure_counts) <= 1 else None
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
@@ -153,8 +153,13 @@ def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> No
         is_last: no other member has the state.
         at_once: the others have the whole state, so this process can exit here; otherwise it leaves after the step.
     """
-    chosen = client.newest_view.successor
-    if chosen is None or chosen.replaces != client.worker_id or client.is_leaving or not isinstance(client, NodeClient):
+    awaited = client.newest_view.successor
+    if (
+        awaited is None
+        or awaited.replaces != client.worker_id
+        or client.is_leaving
+        or not isinstance(client, NodeClient)
+    ):
         return
     if is_last:
         client.refuse_successor()

@@ -98,23 +98,23 @@ class Speeds:
         timings, spares = self.standby or (None, {})
         if not member.config.planner.relieve or timings is None or timings.step_s is None or view is None:
             return None
-        slow = slowdowns(self.agreed)
+        straggler_factors = slowdowns(self.agreed)
         relieved_ranks = self.agreed.relieved
-        slow_for_long = slow.keys() & self.agreed.considered.keys()
+        slow_for_long = straggler_factors.keys() & self.agreed.considered.keys()
         candidates = [
             worker for worker in slow_for_long if spares.get(worker) and view.rank_of(worker) not in relieved_ranks
         ]
         if not candidates:
             return None
-        worker_id = max(candidates, key=lambda worker: (slow[worker], worker))
-        others = {worker: factor for worker, factor in slow.items() if worker != worker_id}
-        unit_s = timings.step_s / now(slow)  # converts the results of `now` and `best` to seconds
+        worker_id = max(candidates, key=lambda worker: (straggler_factors[worker], worker))
+        other_slowdowns = {worker: factor for worker, factor in straggler_factors.items() if worker != worker_id}
+        unit_s = timings.step_s / now(straggler_factors)  # converts the results of `now` and `best` to seconds
         known_s = [seconds for seconds in (timings.admit_s, timings.shrink_s) if seconds is not None]
         outlook = Outlook(
             steps_left=timings.steps_left,
             arrival_s=0.0,
-            step_full_s=best(others) * unit_s,
-            step_now_s=min(now(slow), best(slow)) * unit_s,
+            step_full_s=best(other_slowdowns) * unit_s,
+            step_now_s=min(now(straggler_factors), best(straggler_factors)) * unit_s,
             step_shrunk_s=float("inf"),
             shrink_s=0.0,
             admit_s=max(known_s, default=ADMIT_S),
@@ -124,7 +124,7 @@ class Speeds:
             return None
         if member.world().rank == 0:
             rank = view.rank_of(worker_id)
-            factor = slow[worker_id]
+            factor = straggler_factors[worker_id]
             assert rank is not None
             member.recorder.emit(
                 Slow,

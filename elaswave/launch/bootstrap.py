@@ -133,8 +133,8 @@ def worker_variables(environment: Mapping[str, str]) -> dict[str, str]:
 def without_tunable(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the glibc tunable that `worker_variables` adds."""
     plain = dict(environment)
-    if others := plain.pop(TUNABLES, "").removesuffix(f"{_THREAD_CACHE}=0").rstrip(":"):
-        plain[TUNABLES] = others
+    if other_tunables := plain.pop(TUNABLES, "").removesuffix(f"{_THREAD_CACHE}=0").rstrip(":"):
+        plain[TUNABLES] = other_tunables
     return plain
 
 

@@ -101,9 +101,9 @@ class Records:
         with contextlib.suppress(OSError):
             write_file(self._folder / self._name, f"{self._heartbeat} {state}")
         names = iter([BATCH, *self._nodes])
-        deputies = list(islice(filter(self._read, names), DEPUTIES))
-        self._leader = deputies[0]
-        for name in names if self._name in deputies else ():
+        first_living = list(islice(filter(self._read, names), DEPUTIES))
+        self._leader = first_living[0]
+        for name in names if self._name in first_living else ():
             self._read(name)
 
     def _read(self, name: str) -> bool:

@@ -56,14 +56,14 @@ def add_all(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[
 def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int], row: int = 0) -> torch.Tensor:
     """Do the work of `add_all` with plain torch operations, for devices without Triton's kernels."""
     largest = list[torch.Tensor]()
-    for tensor, old, target, exponent in zip(values, before, sums, exponents, strict=True):
+    for tensor, earlier_sum, target, exponent in zip(values, before, sums, exponents, strict=True):
         if tensor.ndim == 1:
-            largest.append(_write_fixed(tensor, old, target, exponent))
+            largest.append(_write_fixed(tensor, earlier_sum, target, exponent))
             continue
         pieces = zip(tensor.chunk(PIECES), target.chunk(PIECES), strict=True)
         largest.append(torch.stack([_write_fixed(piece, None, out, exponent) for piece, out in pieces]).amax())
-        if old is not None:
-            target[row].add_(old)
+        if earlier_sum is not None:
+            target[row].add_(earlier_sum)
     return torch.stack(largest)
 
 
@@ -82,11 +82,11 @@ def _add_stacks(
 ) -> torch.Tensor:
     """Do the work of `add_stacks` with plain torch operations, for devices without Triton's kernels."""
     largest = list[torch.Tensor]()
-    for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True):
+    for stack, earlier_sum, target, exponent in zip(stacks, before, sums, exponents, strict=True):
         # The first row is added to the earlier sum, and each further one to the result so far.
         magnitudes = [
-            _write_fixed(values.float() * weight, target if line else old, target, exponent)
-            for line, (values, weight) in enumerate(zip(stack, weights, strict=True))
+            _write_fixed(values.float() * weight, target if row_index else earlier_sum, target, exponent)
+            for row_index, (values, weight) in enumerate(zip(stack, weights, strict=True))
         ]
         largest.append(torch.stack(magnitudes).amax())
     return torch.stack(largest)
@@ -158,18 +158,18 @@ def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Seq
     # as tensors: some devices divide by a number by multiplying with its reciprocal
     on_host = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
     on_device = on_host.to(before[0].device, non_blocking=True)
-    scale, decay, first_weight, second_decay, second_weight, root, eps, rate = on_device.unbind()
+    scale, decay, first_weight, second_decay, second_weight, bias_correction2_sqrt, eps, rate = on_device.unbind()
     for start, stop in stretches.tolist():
-        weights, first, second, gradient = (tensor[start:stop] for tensor in before)
+        weights, exp_avg, exp_avg_sq, gradient = (tensor[start:stop] for tensor in before)
         if gradient.dtype is torch.int64:
             gradient = to_float(gradient)
         gradient = gradient * scale
-        first = first + (gradient - first) * first_weight
-        second = second * second_decay + (gradient * gradient) * second_weight
-        deviation = second.double().sqrt().float()  # some libraries don't round float32 roots correctly
-        new = weights * decay - first * rate / (deviation / root + eps)
+        exp_avg = exp_avg + (gradient - exp_avg) * first_weight
+        exp_avg_sq = exp_avg_sq * second_decay + (gradient * gradient) * second_weight
+        deviation = exp_avg_sq.double().sqrt().float()  # some libraries don't round float32 roots correctly
+        new_weights = weights * decay - exp_avg * rate / (deviation / bias_correction2_sqrt + eps)
         for tensor, value in zip(
-            after, (new, first, second, gradient), strict=False
+            after, (new_weights, exp_avg, exp_avg_sq, gradient), strict=False
         ):  # the gradient may have no output
             tensor[start:stop].copy_(value)
 
@@ -206,25 +206,29 @@ def _weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
     sums = list[torch.Tensor]()
     for tensor, (first, size, position), blocks in zip(values, weighing.spans, weighing.blocks, strict=True):
         elements = tensor.detach().as_strided((tensor.numel(),), (1,)).view(weighing.dtype)[first : first + size]
-        sums.append(_weigh_one(elements.float() if weighing.is_widened else elements, position, weighing.table, blocks))
+        sums.append(
+            _digest_of_tensor(elements.float() if weighing.is_widened else elements, position, weighing.table, blocks)
+        )
     return torch.stack(sums)
 
 
-def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
+def _digest_of_tensor(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
     """Return one flat tensor's part of a digest: the sum of its 64-bit words, each times its position's weight.
 
     The first element is at position `start`. A word's weight is the entry of `table` for its place within its block,
     times the entry of `blocks` for that block.
     """
     # Pad with zeros on both sides: to whole blocks, or only to whole words if all values are in one block.
-    low = start % len(table)
+    offset_in_block = start % len(table)
     size = values.numel()
-    whole = 8  # elements that fill words, whatever their dtype
-    skipped = low // whole * whole if len(blocks) == 1 else 0
-    padding = -(low + size) % (whole if len(blocks) == 1 else len(table))
-    words = torch.nn.functional.pad(values, (low - skipped, padding)).view(torch.int64).view(len(blocks), -1)
-    at = skipped * values.itemsize // 8
-    return ((words * table[at : at + words.shape[1]]).sum(1) * blocks).sum()
+    alignment = 8  # elements that fill words, whatever their dtype
+    skipped = offset_in_block // alignment * alignment if len(blocks) == 1 else 0
+    padding = -(offset_in_block + size) % (alignment if len(blocks) == 1 else len(table))
+    words = (
+        torch.nn.functional.pad(values, (offset_in_block - skipped, padding)).view(torch.int64).view(len(blocks), -1)
+    )
+    first_word = skipped * values.itemsize // 8
+    return ((words * table[first_word : first_word + words.shape[1]]).sum(1) * blocks).sum()
 
 
 def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
@@ -236,12 +240,12 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
         values = to_float(values)
     lengths = np.diff(starts.numpy(), append=len(values))
     matrices = list[torch.Tensor]()
-    at = 0
-    edges = np.flatnonzero(np.diff(lengths, prepend=-1))
-    for first, last in zip(edges.tolist(), [*edges[1:].tolist(), len(lengths)], strict=True):
+    offset = 0
+    run_starts = np.flatnonzero(np.diff(lengths, prepend=-1))
+    for first, last in zip(run_starts.tolist(), [*run_starts[1:].tolist(), len(lengths)], strict=True):
         size = int(lengths[first])  # neighbouring chunks of the same length
-        matrices.append(values[at : at + size * (last - first)].view(last - first, size))
-        at += size * (last - first)
+        matrices.append(values[offset : offset + size * (last - first)].view(last - first, size))
+        offset += size * (last - first)
     return square_sums_of_rows(matrices) if matrices else values.new_empty(0, dtype=torch.float64)
 
 
@@ -250,11 +254,11 @@ def square_sums_of_rows(matrices: Tensors) -> torch.Tensor:
 
     A row is an index of the first dimension.
     """
-    lanes = _kernels(matrices[0].device).square_lanes(matrices)
-    while lanes.shape[1] > 1:
-        half = lanes.shape[1] // 2
-        lanes = lanes[:, :half] + lanes[:, half:]
-    return lanes[:, 0]
+    partial_sums = _kernels(matrices[0].device).square_lanes(matrices)
+    while partial_sums.shape[1] > 1:
+        half = partial_sums.shape[1] // 2
+        partial_sums = partial_sums[:, :half] + partial_sums[:, half:]
+    return partial_sums[:, 0]
 
 
 def _square_lanes(matrices: Tensors) -> torch.Tensor:
@@ -267,10 +271,10 @@ def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
     matrix = matrix.detach().reshape(len(matrix), -1)
     padded = torch.nn.functional.pad(matrix, (0, -matrix.shape[1] % LANES))
     squares = padded.view(len(matrix), -1, LANES).double().square()
-    lanes = torch.zeros_like(squares[:, 0])
+    partial_sums = torch.zeros_like(squares[:, 0])
     for index in range(squares.shape[1]):
-        lanes += squares[:, index]
-    return lanes
+        partial_sums += squares[:, index]
+    return partial_sums
 
 
 KINDS = ("cuda", "xpu")  # device types that Triton supports
@@ -315,7 +319,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     table, blocks = (torch.randint(-(1 << 62), 1 << 62, (size,), generator=random).to(device) for size in (1 << 12, 19))
 
     # gradients of stacked or summed parameters have gaps
-    tried = [values, values[3:], values[:0], values[::2], values[:1].expand(TRIED // 2)]
+    inputs = [values, values[3:], values[:0], values[::2], values[:1].expand(TRIED // 2)]
     exponents = [-5, 0, 1, 3, 0]
 
     def added(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
@@ -323,12 +327,12 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
         results = list[torch.Tensor]()
         for dtype, coarser in ((torch.int64, 0), (torch.int32, 30)):
             scales = [exponent - coarser for exponent in exponents]
-            sums = [torch.zeros(len(tensor), dtype=dtype, device=device) for tensor in tried]
+            sums = [torch.zeros(len(tensor), dtype=dtype, device=device) for tensor in inputs]
             results += [
-                implementation.add_fixed(tried, [None] * len(tried), sums, scales),
+                implementation.add_fixed(inputs, [None] * len(inputs), sums, scales),
                 *(tensor.clone() for tensor in sums),
             ]
-            results += [implementation.add_fixed(tried, [*sums[:-1], None], sums, scales), *sums]
+            results += [implementation.add_fixed(inputs, [*sums[:-1], None], sums, scales), *sums]
             matrix = values[-3 * 1500 :].view(3, -1)
             fixed = torch.zeros(3, 1400, dtype=dtype, device=device)
             columns = [matrix[:, 7:1307], matrix[:, :5]]
@@ -360,20 +364,20 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     def weighed(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
         """Try the digest kernel `weigh` on float32 and bfloat16, and return the results for the comparison."""
         spans = [(0, TRIED, 4099), (5, 1000, 4099)]
-        of_spans = [blocks[: -(-(3 + size) // len(table))] for _, size, _ in spans]
-        weighing = partial(Weighing, spans=spans, table=table, blocks=of_spans)
-        narrow = values.bfloat16()
+        block_weights = [blocks[: -(-(3 + size) // len(table))] for _, size, _ in spans]
+        weighing = partial(Weighing, spans=spans, table=table, blocks=block_weights)
+        in_bfloat16 = values.bfloat16()
         return [
             implementation.weigh([values, values[:2000].view(2, -1)], weighing(dtype=torch.int32)),
-            implementation.weigh([narrow, narrow], weighing(dtype=torch.bfloat16)),
-            implementation.weigh([narrow, narrow], weighing(dtype=torch.bfloat16, is_widened=True)),
+            implementation.weigh([in_bfloat16, in_bfloat16], weighing(dtype=torch.bfloat16)),
+            implementation.weigh([in_bfloat16, in_bfloat16], weighing(dtype=torch.bfloat16, is_widened=True)),
         ]
 
     def squared(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
         return [implementation.square_lanes([values[-131 * 45 :].view(131, 5, 9), values[-3:]])]
 
-    trials = {"sums": added, "received gradients": stacked, "means": converted, "digests": weighed, "norms": squared}
-    for name, trial in trials.items():
-        if not all(map(torch.equal, trial(kernels), trial(PLAIN))):
+    checks = {"sums": added, "received gradients": stacked, "means": converted, "digests": weighed, "norms": squared}
+    for name, check in checks.items():
+        if not all(map(torch.equal, check(kernels), check(PLAIN))):
             return f"Triton's kernel for {name} gives other results there than torch"
     return ""

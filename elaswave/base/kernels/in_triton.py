@@ -268,10 +268,10 @@ def square_lanes(matrices: Tensors) -> torch.Tensor:
     matrices = [*map(torch.Tensor.contiguous, matrices)]
     lengths = [matrix.shape[0] for matrix in matrices]
     starts = [*accumulate(lengths, initial=0)]
-    lanes = torch.empty(starts[-1], LANES, dtype=torch.float64, device=matrices[0].device)
+    partial_sums = torch.empty(starts[-1], LANES, dtype=torch.float64, device=matrices[0].device)
     rows = [
         (length, matrix.numel() // max(1, length), matrix.data_ptr(), start)
         for matrix, length, start in zip(matrices, lengths, starts, strict=False)
     ]
-    _run(_square_lanes, rows, [-(-length * LANES // SIZE) for length in lengths], lanes, LANES=LANES)
-    return lanes
+    _run(_square_lanes, rows, [-(-length * LANES // SIZE) for length in lengths], partial_sums, LANES=LANES)
+    return partial_sums

@@ -162,8 +162,8 @@ def simulate(
     rows = [array("q", member), array("q", chain.from_iterable(times)), array("B", is_first)]
     rows += [array("q", forward), array("q", backward), *(None if cap is None else array("q", cap) for cap in caps)]
     addresses = [None if row is None else row.buffer_info()[0] for row in rows]
-    began = array("q", bytes(24 * len(member)))  # up to three operations for each leg, of 8 bytes each
-    num_began = ctypes.c_int64()
-    outputs = began.buffer_info()[0], ctypes.byref(num_began)
+    start_order = array("q", bytes(24 * len(member)))  # up to three operations for each leg, of 8 bytes each
+    num_started = ctypes.c_int64()
+    outputs = start_order.buffer_info()[0], ctypes.byref(num_started)
     end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *outputs)
-    return None if end < 0 else (end, began[: num_began.value].tolist())
+    return None if end < 0 else (end, start_order[: num_started.value].tolist())

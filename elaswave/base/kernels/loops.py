@@ -153,20 +153,20 @@ def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch
     words = _address(weights, torch.int64, weights.numel()), weights.numel()
     piece_table = _address(pieces, torch.int64, pieces.numel()), pieces.numel() // 4
     if not compiled.elaswave_weigh(first, num_bytes, *words, *piece_table, ctypes.byref(total)):
-        raise _outside(num_bytes, weights)
+        raise _piece_out_of_range(num_bytes, weights)
     return total.value
 
 
 def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> int:
     """Compute the digest sum of `weigh` with numpy, where the C library is missing; `values` are bytes."""
     total = 0
-    for factor, low, first, last in pieces.tolist():
-        if not (0 <= first <= last <= len(values) and 0 <= low <= weights.nbytes - (last - first)):
-            raise _outside(len(values), weights)
-        inside = low % WORD_BYTES
-        words = np.zeros(-(-(inside + last - first) // WORD_BYTES), np.int64)
-        words.view(np.uint8)[inside : inside + last - first] = values[first:last]
-        total += factor * int(np.dot(words, weights.numpy()[low // WORD_BYTES :][: len(words)]))
+    for factor, word_offset, first, last in pieces.tolist():
+        if not (0 <= first <= last <= len(values) and 0 <= word_offset <= weights.nbytes - (last - first)):
+            raise _piece_out_of_range(len(values), weights)
+        misalignment = word_offset % WORD_BYTES
+        words = np.zeros(-(-(misalignment + last - first) // WORD_BYTES), np.int64)
+        words.view(np.uint8)[misalignment : misalignment + last - first] = values[first:last]
+        total += factor * int(np.dot(words, weights.numpy()[word_offset // WORD_BYTES :][: len(words)]))
     return total & MASK
 
 
@@ -199,7 +199,7 @@ def _placed(pieces_by_tensor: Sequence[np.ndarray], memory: Sequence[tuple[int, 
     return first, end - first, torch.from_numpy(pieces)
 
 
-def _outside(num_bytes: int, weights: torch.Tensor) -> ValueError:
+def _piece_out_of_range(num_bytes: int, weights: torch.Tensor) -> ValueError:
     return ValueError(f"a piece reaches outside of {num_bytes} bytes and {weights.numel()} weights")
 
 
@@ -240,22 +240,22 @@ def adamw(
     if compiled is None:
         bounds = stretches.tolist()
         if any(not 0 <= first <= last <= n for first, last in bounds):
-            raise _outside_of(n)
+            raise _stretch_out_of_range(n)
         old, new = ([tensor.detach().view(-1) for tensor in tensors] for tensors in (before, after))
-        blocks = [(at, min(at + BLOCK, last)) for first, last in bounds for at in range(first, last, BLOCK)]
+        blocks = [(start, min(start + BLOCK, last)) for first, last in bounds for start in range(first, last, BLOCK)]
         in_torch.adamw(old, new, torch.tensor(blocks), factors)
         return
     gradient, are_sums = _numbers(before[STATE], n)
-    sources = _Four(*(_address(x, torch.float32, n) for x in before[:STATE]), gradient)
-    targets = _Four(*(_address(x, torch.float32, n) for x in after))
+    sources = _FourPointers(*(_address(x, torch.float32, n) for x in before[:STATE]), gradient)
+    targets = _FourPointers(*(_address(x, torch.float32, n) for x in after))
     stretch_table = _address(stretches, torch.int64, 2 * len(stretches)), len(stretches)
     if not compiled.elaswave_adamw(sources, targets, are_sums, n, *stretch_table, _Factors(*factors)):
-        raise _outside_of(n)
+        raise _stretch_out_of_range(n)
 
 
-_Four = ctypes.c_void_p * 4
+_FourPointers = ctypes.c_void_p * 4
 _Factors = ctypes.c_float * 8
 
 
-def _outside_of(num_elements: int) -> ValueError:
+def _stretch_out_of_range(num_elements: int) -> ValueError:
     return ValueError(f"a stretch reaches outside of {num_elements} elements")

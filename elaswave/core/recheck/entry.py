@@ -93,9 +93,11 @@ def check_entry(member: "Member", view: View) -> None:
     if (path := _bar_against(member)) is not None:
         raise Faulty(f"the device has corrupted data earlier in this run; to use it again, delete {path}")
     # An entry is "<fingerprint of the host> <digest>". Only hosts with the same fingerprint are compared.
-    rounds = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
-    own_kind = rounds[member.client.worker_id][0]
-    digests = {worker_id: digest for worker_id, (kind, _, digest) in rounds.items() if kind == own_kind}
+    burn_ins = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
+    own_fingerprint = burn_ins[member.client.worker_id][0]
+    digests = {
+        worker_id: digest for worker_id, (fingerprint, _, digest) in burn_ins.items() if fingerprint == own_fingerprint
+    }
     suspect = outvoted([*digests.values()])
     if suspect is None or [*digests][suspect] != member.client.worker_id:
         return

@@ -283,7 +283,7 @@ class Referee:
         """
         own_row = None
         if evidence is not None:
-            testimony = self._testify(evidence, may_have_other_causes=may_have_other_causes)
+            testimony = self._own_testimony(evidence, may_have_other_causes=may_have_other_causes)
             own_row = [evidence.team, asdict(testimony)]
         # A team is the workers that compute one batch together; a testimony is one worker's digests of the batch.
         teams = grouped(
@@ -322,21 +322,21 @@ class Referee:
         `witnesses` are the ids of the workers whose logs are that reference.
         """
         results = dict[str, str]()
-        logged = 0
+        reference_digest = 0
         for source in map(workers.ids.index, witnesses):
             own_log = [evidence.log.results(), evidence.logged] if evidence and workers.group.rank == source else None
-            of_witness, logged = states.broadcast(workers.group, own_log, source)
-            results |= of_witness
+            witness_results, reference_digest = states.broadcast(workers.group, own_log, source)
+            results |= witness_results
         own_difference = Difference(Divergence.NONE)
         if evidence is not None:
-            own_difference = evidence.log.compare(results, has_same_gradients=evidence.logged == logged)
+            own_difference = evidence.log.compare(results, has_same_gradients=evidence.logged == reference_digest)
         rows = workers.gather("compares its operations", own_difference)
         return {
             worker_id: Difference(Divergence(row[0]), *row[1:])
             for worker_id, row in zip(workers.ids, rows, strict=True)
         }
 
-    def _testify(self, evidence: Evidence, *, may_have_other_causes: bool) -> Testimony:
+    def _own_testimony(self, evidence: Evidence, *, may_have_other_causes: bool) -> Testimony:
         """Return what this worker tells the others about a disputed batch: its digests, its machine, and its age."""
         member = self._member
         return Testimony(

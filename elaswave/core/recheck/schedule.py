@@ -63,10 +63,10 @@ def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: f
     # Each worker checks the one `distance` places after it. The 0 and the 1 select independent random streams.
     distance = 1 if is_forced else 1 + _draw(seed, step, 0) % max(1, num_owners - 1)
     batches = []
-    for turn in range(num_workers):
-        owner = (turn + distance) % num_owners
-        owned = range(owner, num_batches, num_workers)
-        batches.append(owned[_draw(seed, step, 1, owner) % len(owned)])
+    for worker in range(num_workers):
+        owner = (worker + distance) % num_owners
+        batches_of_owner = range(owner, num_batches, num_workers)
+        batches.append(batches_of_owner[_draw(seed, step, 1, owner) % len(batches_of_owner)])
     return Checks(batches=tuple(batches), audits_sums=is_drawn(seed, step, share))
 
 

@@ -274,10 +274,10 @@ class ElasticAgent(LocalElasticAgent):
         deadline = StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
         received = self._notice.signal or signal.SIGTERM
         view = self._handler.node().view
-        has_steps = not context.workers.rounds.keeps_processes
-        is_waiting = has_steps and (view is None or (view.paused and not view.finished))
+        is_elastic = not context.workers.rounds.keeps_processes
+        is_waiting = is_elastic and (view is None or (view.paused and not view.finished))
         if not self._handler.has_parent_launcher:
-            when = " after the current step" if has_steps and not is_waiting else ""
+            when = " after the current step" if is_elastic and not is_waiting else ""
             hint = "" if self._why_leaving else "; repeat it to end at once"
             why = self._why_leaving or received.name
             agent_log.warning("%s: leaving%s%s", why, when, hint)
@@ -286,11 +286,11 @@ class ElasticAgent(LocalElasticAgent):
         context.workers.rounds.ask_to_end(notices.forwarded_signal(received), deadline)
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
-        is_at_rest = self._handler.node().is_past_training()
+        is_past_training = self._handler.node().is_past_training()
         self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
         if deadline.passed():
             agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)
-        if is_interrupt and is_at_rest:  # after its training, a script doesn't see the request to leave
+        if is_interrupt and is_past_training:  # after its training, a script doesn't see the request to leave
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)
         exit_s = self._stop_timeout_s(context) if is_interrupt else EXIT_AFTER_LEAVE_S  # scripts save at Ctrl-C

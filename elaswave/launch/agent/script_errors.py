@@ -47,9 +47,9 @@ class ScriptErrors:
         The main worker's task after a step, such as a save, is then left undone. The replacement of a script's rank 0
         repeats that task while it catches up, so it fails there without being a member.
         """
-        first = self._main_errors.get(rank.local_rank)
-        if first is not None and report.lacks_state and report.is_main and report.trace == first.trace:
-            self._undone_task = first
+        main_error = self._main_errors.get(rank.local_rank)
+        if main_error is not None and report.lacks_state and report.is_main and report.trace == main_error.trace:
+            self._undone_task = main_error
 
     def why_job_has_failed(self) -> str:
         """Return why the job counts as failed, once this node's workers have ended; empty if no error says so."""

@@ -243,7 +243,9 @@ def _packages_of_each_worker() -> frozenset[str]:
     requirement = re.compile(rf"^Requires-Dist: (?:{names})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE)
     with contextlib.suppress(OSError, ValueError, TypeError):  # a package's records are damaged
         installed = metadata.distributions()
-        toolkits = (one for one in installed if requirement.search(one.read_text("METADATA") or ""))
+        toolkits = (
+            distribution for distribution in installed if requirement.search(distribution.read_text("METADATA") or "")
+        )
         return packages | {file.parts[0] for toolkit in toolkits for file in toolkit.files or ()}
     return packages
 
@@ -356,8 +358,8 @@ class _ImportScanner:
             self._variables_in_functions |= set(_variables_set(statement)) - _PROCESS_GROUP_VARIABLES
         elif isinstance(statement, ast.Try | ast.If | ast.With):
             handlers = [inner for handler in getattr(statement, "handlers", ()) for inner in handler.body]
-            ends = (*getattr(statement, "orelse", ()), *getattr(statement, "finalbody", ()))
-            for inner in (*statement.body, *handlers, *ends):
+            else_and_finally = (*getattr(statement, "orelse", ()), *getattr(statement, "finalbody", ()))
+            for inner in (*statement.body, *handlers, *else_and_finally):
                 self._read_statement(inner, package)
         else:
             names = set(_variables_set(statement)) - _PROCESS_GROUP_VARIABLES

@@ -31,8 +31,8 @@ def refuse_separate_copies(*, allows_children: bool = True) -> None:
     """
     size = os.environ.get("WORLD_SIZE", "")
     is_child = RUN_ID in os.environ and os.environ[RUN_ID] == os.environ.get(TORCHRUN_ID)
-    is_meant = exit_report.NODE_SOCKET in os.environ or arrival.is_size_declared or (is_child and allows_children)
-    if is_meant or not size.isdecimal() or int(size) <= 1:
+    is_intended = exit_report.NODE_SOCKET in os.environ or arrival.is_size_declared or (is_child and allows_children)
+    if is_intended or not size.isdecimal() or int(size) <= 1:
         return
     exit_report.report_uncaught_errors()
     launchers = map(command_of, ancestors()) if TORCHRUN_ID in os.environ and not is_child else ()

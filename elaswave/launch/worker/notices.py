@@ -58,8 +58,8 @@ def launcher_signals() -> tuple[signal.Signals, ...]:
 
     They include SIGHUP, that of a closed terminal, unless `nohup` has started the launcher.
     """
-    of_terminal = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
-    return (*NOTICE_SIGNALS, *of_terminal, *_added_signals(os.environ.get(TORCH_SIGNALS, "")))
+    hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
+    return (*NOTICE_SIGNALS, *hangup, *_added_signals(os.environ.get(TORCH_SIGNALS, "")))
 
 
 def _added_signals(names: str) -> list[signal.Signals]:

@@ -161,9 +161,9 @@ def _separate_from_original(
         elif (
             stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)
         ) and descriptor != agent_connection.fileno():
-            stand_in, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
+            dead_socket, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
             peer.close()
-            hidden_output.replace_descriptor(descriptor, stand_in.detach())
+            hidden_output.replace_descriptor(descriptor, dead_socket.detach())
     for start, content in contents.items():
         write_sandbox.map_shared(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE)
         ctypes.memmove(start, content, len(content))

@@ -36,9 +36,9 @@ def _damage_of(folder: Path) -> str:
         if manifest["format"] != FORMAT:
             return ""  # a newer release has written it; loading reports that
         is_sharded = manifest["num_parts"] > 0
-        is_of_loop = manifest["config"].get("model", {}).get("name") == LOOP_MODEL_NAME
+        is_from_training_loop = manifest["config"].get("model", {}).get("name") == LOOP_MODEL_NAME
         file = folders.KEPT_FILE
-        if not is_sharded or is_of_loop or (folder / file).exists():
+        if not is_sharded or is_from_training_loop or (folder / file).exists():
             _check_file(folder / file)
         file = folders.METADATA
         for file, spans in _pieces_by_file(folder).items() if is_sharded else ():

@@ -106,14 +106,14 @@ def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> 
     try:
         from upath import UPath
 
-        place: Any = UPath(text, use_listings_cache=False)  # other workers write there, too
-        place.fs  # noqa: B018  imports the package for this kind of URL
+        remote_path: Any = UPath(text, use_listings_cache=False)  # other workers write there, too
+        remote_path.fs  # noqa: B018  imports the package for this kind of URL
     except ImportError as error:
         why = f"needs a package ({error}); pip install universal-pathlib, and that of the store, such as s3fs or gcsfs"
         raise ConfigError(key, text, why) from error
     except ValueError as error:
         raise ConfigError(key, text, f"cannot be used: {error}") from error
-    return place
+    return remote_path
 
 
 @contextmanager
@@ -288,10 +288,10 @@ def _in_configured_folder(run_folder: Path) -> list[Path]:
     """Return the checkpoints that a run has written to the `checkpoint.folder` of its config, oldest first."""
     try:
         config = json.loads((run_folder / "config.json").read_text())
-        place = config["checkpoint"]["folder"]
+        configured_folder = config["checkpoint"]["folder"]
     except (OSError, ValueError, LookupError, TypeError, RecursionError):
         return []
-    return list_checkpoints(parse_path(place), run_folder.name) if place else []
+    return list_checkpoints(parse_path(configured_folder), run_folder.name) if configured_folder else []
 
 
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
@@ -450,9 +450,9 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
         return
     run = runs[written]
     # The sort is stable: other runs first, then this run by age, and `written` last.
-    steps = sorted(runs, key=lambda path: (runs[path] == run, path.name == written.name))
+    in_deletion_order = sorted(runs, key=lambda path: (runs[path] == run, path.name == written.name))
     newest = step_of(written)
-    for old in steps[:-keep]:
+    for old in in_deletion_order[:-keep]:
         if runs[old] != run or not (step_of(old) > newest or stays(step_of(old), newest)):
             remove(old)
     if not storage.renames(parent):

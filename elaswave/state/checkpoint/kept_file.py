@@ -74,8 +74,8 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
         return state
     from elaswave.state.checkpoint.tensors import read_table  # this import takes a second
 
-    firsts = [*accumulate((leaf.mp_size for leaf in tensor_infos_in(state)), initial=0)]
-    return replace_placeholders(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
+    first_part_numbers = [*accumulate((leaf.mp_size for leaf in tensor_infos_in(state)), initial=0)]
+    return replace_placeholders(state, partial(_read_whole_tensor, folder, read_table(folder), first_part_numbers))
 
 
 def loop_index_of(folder: Path) -> int:
@@ -109,9 +109,9 @@ def _read_whole_tensor(
     from elaswave.state.zero.schema import MASTER
 
     parts = []
-    for partner in range(leaf.mp_size if leaf.is_divided else 1):
+    for tp_rank in range(leaf.mp_size if leaf.is_divided else 1):
         data = torch.empty(leaf.num_bytes, dtype=torch.uint8)
-        name = str(firsts[number] + partner)
+        name = str(firsts[number] + tp_rank)
         read_into(folder, [*pieces([(name, 0, leaf.num_bytes)], [(0, leaf.num_bytes)], {MASTER: data})], table)
         parts.append(data.view(leaf.dtype).view(leaf.mp_local_shape))
     return torch.cat(parts, leaf.divided_dim or 0) if len(parts) > 1 else parts[0]

@@ -47,24 +47,26 @@ def accessing(place: Path, verb: str = "read") -> Iterator[None]:
 
 def write(target: Path, content: Callable[[IO[bytes]], object]) -> None:
     """Send what a function writes to a store, where it replaces an older file unless the function raises."""
-    place: Any = target
-    is_object_store = place.fs.async_impl  # these show a file only once it is closed; others can rename one
-    sent = place if is_object_store else place.with_name(f".{place.name}.{os.urandom(6).hex()}")
+    destination: Any = target
+    is_object_store = destination.fs.async_impl  # these show a file only once it is closed; others can rename one
+    upload_path = (
+        destination if is_object_store else destination.with_name(f".{destination.name}.{os.urandom(6).hex()}")
+    )
     with accessing(target, "written"):
-        file = _in_folder(target, lambda: place.fs.open(sent.path, "wb"))
+        file = _in_folder(target, lambda: destination.fs.open(upload_path.path, "wb"))
     try:
         content(file)
         with accessing(target, "written"):
             file.close()
             if not is_object_store:
-                place.fs.mv(sent.path, place.path)
+                destination.fs.mv(upload_path.path, destination.path)
     except BaseException:
         with suppress(Exception):  # the first error is the one to tell
             if is_object_store:
                 _discard(file)
             else:
                 file.close()
-                delete(sent)
+                delete(upload_path)
         raise
 
 
@@ -180,8 +182,10 @@ def read_in_each(parent: Path, folder_name: re.Pattern[str], file_name: str) -> 
         for first in range(0, len(folders), REQUESTS_AT_ONCE):
             batch = folders[first : first + REQUESTS_AT_ONCE]
             paths = [(folder / file_name).path for folder in batch]
-            whole = [None] * len(batch)  # open ranges; `cat` would read the names as glob patterns
-            contents.update(zip(batch, remote.fs.cat_ranges(paths, whole, whole, on_error="return"), strict=True))
+            no_bounds = [None] * len(batch)  # open ranges; `cat` would read the names as glob patterns
+            contents.update(
+                zip(batch, remote.fs.cat_ranges(paths, no_bounds, no_bounds, on_error="return"), strict=True)
+            )
             for content in map(contents.get, batch):
                 if isinstance(content, Exception) and not isinstance(content, FileNotFoundError | NotADirectoryError):
                     raise content

@@ -57,18 +57,18 @@ def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str,
         ranges: the shard's ranges in that order, ascending.
         tensors: the shard's flat tensors by kind: the master weights, and each kind of optimizer state.
     """
-    local = 0
+    shard_offset = 0
     for first, last in ranges:
         for name, start, stop in spans:
             low = max(first, start)
             high = min(last, stop)
             if low >= high:
                 continue
-            offset = local + low - first
+            offset = shard_offset + low - first
             for kind, tensor in tensors.items():
                 key = f"model.{name}" if kind == MASTER else f"optim.{name}.{kind}"
                 yield Piece(key=key, size=stop - start, offset=low - start, tensor=tensor[offset : offset + high - low])
-        local += last - first
+        shard_offset += last - first
 
 
 def buffer_pieces(buffers: Mapping[str, torch.Tensor]) -> list[Piece]:
@@ -119,8 +119,8 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece], prefix: str = ""
             start = file.tell()
             torch.save(piece.tensor.detach().to("cpu", copy=True), file)  # of a view, it would write the whole storage
             dtype = str(piece.tensor.dtype).removeprefix("torch.")
-            place = prefix + name, start, file.tell() - start
-            rows.append(StoredPiece(piece.key, dtype, piece.size, piece.offset, piece.tensor.numel(), *place))
+            location = prefix + name, start, file.tell() - start
+            rows.append(StoredPiece(piece.key, dtype, piece.size, piece.offset, piece.tensor.numel(), *location))
 
     folders.write_new_file(folder / name, write_pieces)
     folders.write_file(folder / part_file(part), json.dumps(rows))
@@ -328,14 +328,14 @@ def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path
         for name, content in part.files.items() if part.index == 0 else ():
             folders.write_new_file(folder / name, content)
         num_bytes = write_part(folder, part.index, shard, prefix)
-    finish = partial(publish, part, folder, final)
+    try_publish = partial(publish, part, folder, final)
     published = Outcome(step=step, num_bytes=num_bytes, path=final)
     with suppress(UnseenPart):
-        if _has_all_parts(part, folder) and finish():
+        if _has_all_parts(part, folder) and try_publish():
             return published
 
     def complete() -> Outcome:
-        finish()
+        try_publish()
         return published
 
     written = WrittenPart(attempt, part.index, part.manifest.num_parts, complete)

@@ -164,13 +164,13 @@ class RoundRunner:
         Probation is the first two steps of a script that has not asked to be elastic: a failure there may be
         elaswave's.
         """
-        if not self._fails_probation():
+        if not self._prepare_fallback_if_due():
             return False
         self._kill_processes()
         if _are_ranks_pending():
             for rank in self._ranks:
                 self._ranks.reactivate(rank)
-            self._meet_peers()
+            self._kill_and_rendezvous()
         else:
             self._begin_round(self._peers.nodes(), delay_s=0.0)
         return True
@@ -204,7 +204,7 @@ class RoundRunner:
         self.probation.note_end_of_job(str(service.error))
         return True
 
-    def _fails_probation(self) -> bool:
+    def _prepare_fallback_if_due(self) -> bool:
         """Return whether the job has failed in its first two steps, perhaps because elaswave has made it elastic.
 
         If so, tell the user, and prepare to run the script again as under torchrun.
@@ -241,7 +241,7 @@ class RoundRunner:
             self._kill_processes()
             self._end_with(f"the script creates a process group of its own, so it is not elastic. {NOT_AGAIN}", 1)
         if any(map(self._needs_peers, self._ranks)):
-            self._meet_peers()
+            self._kill_and_rendezvous()
         if self._peers.is_finished:
             self._finish()
             return
@@ -331,9 +331,9 @@ class RoundRunner:
         pids = {int(rank.environment["RANK"]): rank.process.pid for rank in self._living_ranks}
         self._announce(replace(self._announcement, stall=self._hang_watch.stall(pids)))
         hung_node = rounds.node_that_hangs(self._peers.nodes())
-        if (loss := self._hang_watch.check(pids, hung_node, self._peers.node_id)) is not None:
+        if (failure := self._hang_watch.check(pids, hung_node, self._peers.node_id)) is not None:
             self._failure_report = None
-            self._stop_round(loss)
+            self._stop_round(failure)
 
     def _first_failure_among(self, failures: dict[Rank, int]) -> ProcessLoss:
         """Return the failure that has probably caused the others, given exit codes by rank, and keep its report."""
@@ -382,7 +382,7 @@ class RoundRunner:
         was_ended = any(self._ranks.service.why_killed(rank.process.worker_id) for rank in self._ranks)
         return None if loss is None or loss.is_hung or was_ended else loss.failed_at or SYSTEM.wall()
 
-    def _signal_savers(self) -> None:
+    def _terminate_after_save(self) -> None:
         """Send SIGTERM to the processes that were saving when the round stopped, once they have finished."""
         for rank, deadline in list(self._savers.items()):
             if self._steps.is_saving(rank):
@@ -411,7 +411,7 @@ class RoundRunner:
 
     # -- between two rounds ------------------------------------------------------------------------------------
 
-    def _meet_peers(self) -> None:
+    def _kill_and_rendezvous(self) -> None:
         """Kill this node's processes, and announce the node, so that all nodes agree on ranks for a process group.
 
         The processes had begun with provisional ranks.
@@ -441,7 +441,7 @@ class RoundRunner:
         """Let the last round's processes end, announce this node as ready, and begin the round when all nodes are."""
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and SYSTEM.monotonic() - self._stopped_s < STOP_S:
-            self._signal_savers()
+            self._terminate_after_save()
             self._keep_newest_record(self._peers.nodes())  # now, as a node that is leaving may soon be gone
             return
         self._kill_processes()
@@ -453,9 +453,9 @@ class RoundRunner:
         if self._steps.why_stopped:
             return
         if nodes and self._has_enough_nodes(nodes) and rounds.all_ready(self._announcement, nodes):
-            delay_s = self._judge_last_round(nodes)
+            delay_s = self._decide_on_restart(nodes)
             if self._has_failed_probation and _are_ranks_pending() and not self.has_peers:
-                self._meet_peers()
+                self._kill_and_rendezvous()
             else:
                 self._begin_round(nodes, delay_s)
 
@@ -477,7 +477,7 @@ class RoundRunner:
             )
         return False
 
-    def _judge_last_round(self, nodes: Nodes) -> float:
+    def _decide_on_restart(self, nodes: Nodes) -> float:
         """Find out why all processes were stopped, and return the seconds to wait before they start again.
 
         If the restart policy allows no further start, end the job instead. A script that was refused as not elastic is
@@ -490,25 +490,27 @@ class RoundRunner:
             self._fall_back()
             return 0.0
         where = f" on {len(nodes)} node{'s' * (len(nodes) > 1)}" if self.has_peers else ""
-        loss = rounds.cause_of(self._round_nodes, nodes)
-        if loss is None:
+        failure = rounds.cause_of(self._round_nodes, nodes)
+        if failure is None:
             if self._round_nodes:
                 self._restart_cause = rounds.describe_change(self._round_nodes, nodes)
                 self._restart_message = f"{self._restart_cause}; all processes began again{where}"
             return 0.0
-        if loss == self._announcement.loss:
-            self._show_traceback(loss)
+        if failure == self._announcement.loss:
+            self._show_traceback(failure)
         has_progressed = self._steps.has_progressed
         if has_progressed is None:
             has_progressed = any(node.has_progressed for node in nodes.values())
-        worker_end = rounds.worker_end_of(loss, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed)
+        worker_end = rounds.worker_end_of(
+            failure, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed
+        )
         decision = decide(worker_end, self._history, self._max_restarts)
         self._history = decision.history
         if decision.action is not Action.RESTART:
-            if self._fails_probation():  # the processes have become elastic, and failed before they joined
+            if self._prepare_fallback_if_due():  # the processes have become elastic, and failed before they joined
                 return 0.0
-            self._fail(loss, decision.why)
-        self._restart_cause = f"rank {loss.rank} (pid {loss.pid}) {loss.description}"
+            self._fail(failure, decision.why)
+        self._restart_cause = f"rank {failure.rank} (pid {failure.pid}) {failure.description}"
         self._restart_message = f"{self._restart_cause}; all processes began again{where}"
         return decision.delay_s
 
@@ -584,9 +586,9 @@ class RoundRunner:
 
     def let_end(self, deadline: Deadline) -> None:
         """Stop the processes of this node, as another node has ended the job."""
-        loss = self._announcement.loss
-        if not self._is_round_running and loss is not None and loss.error == str(self._ranks.service.error):
-            self._show_traceback(loss)  # another node was the first to judge it
+        failure = self._announcement.loss
+        if not self._is_round_running and failure is not None and failure.error == str(self._ranks.service.error):
+            self._show_traceback(failure)  # another node was the first to judge it
         self.ask_to_end(signal.SIGTERM, deadline)
         self._steps.tell_stop(ScriptEnd.FAILED, error=str(self._ranks.service.error))
 

@@ -136,8 +136,8 @@ def carries_record(node_id: str, old_nodes: Nodes, nodes: Nodes) -> bool:
     These are the first `RECORD_CARRIERS` survivors of `old_nodes`, the nodes before the restart, in the order of their
     ranks. If none has survived, they are the first of the present `nodes`.
     """
-    left = [old_id for old_id in old_nodes if old_id in nodes] or list(nodes)
-    return node_id in left[:RECORD_CARRIERS]
+    survivors = [old_id for old_id in old_nodes if old_id in nodes] or list(nodes)
+    return node_id in survivors[:RECORD_CARRIERS]
 
 
 def all_done(nodes: Nodes) -> bool:
@@ -154,9 +154,9 @@ def node_that_hangs(nodes: Nodes) -> str | None:
     if not stalls or len(stalls) < len(running):
         return None
     fewest = min(stall.collectives for stall in stalls.values())
-    behind = [node_id for node_id, stall in stalls.items() if stall.collectives == fewest]
-    is_hung = all(stalls[node_id].is_idle for node_id in behind) or all(stall.is_overdue for stall in stalls.values())
-    return behind[0] if is_hung else None
+    lagging = [node_id for node_id, stall in stalls.items() if stall.collectives == fewest]
+    is_hung = all(stalls[node_id].is_idle for node_id in lagging) or all(stall.is_overdue for stall in stalls.values())
+    return lagging[0] if is_hung else None
 
 
 def cause_of(old_nodes: Nodes, nodes: Nodes) -> ProcessLoss | None:

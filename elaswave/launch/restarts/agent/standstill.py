@@ -98,14 +98,14 @@ class StallMeter:
         learned_s = PAUSE_FACTOR * self._longest_pause_s
         longest_s = UNKNOWN_SHARE * self._timeouts.collective_timeout_s
         idle_limit_s = max(min(IDLE_FACTOR * self._timeouts.hang_s, longest_s), learned_s)
-        still_s = now - self.progressed_at
-        if still_s < idle_limit_s:
+        stalled_s = now - self.progressed_at
+        if stalled_s < idle_limit_s:
             return None
-        behind = self.ranks_behind
+        lagging = self.ranks_behind
         return Stall(
-            collectives=self._samples[behind[0]].collectives,
-            is_idle=all(now - self._busy_at[rank] >= idle_limit_s for rank in behind),
-            is_overdue=still_s >= max(longest_s, learned_s),
+            collectives=self._samples[lagging[0]].collectives,
+            is_idle=all(now - self._busy_at[rank] >= idle_limit_s for rank in lagging),
+            is_overdue=stalled_s >= max(longest_s, learned_s),
         )
 
 
@@ -158,8 +158,10 @@ def stacks_file(start: int, positions: Sequence[Position]) -> SaveStacks:
     """Return the name and text of the file with one node's stacks, in the `start`-th start of all processes."""
     first = positions[0]
     sections = [
-        stack_text.section(f"rank {at.rank} (pid {at.pid}) has begun {at.collectives} collectives", at.stacks)
-        for at in positions
+        stack_text.section(
+            f"rank {position.rank} (pid {position.pid}) has begun {position.collectives} collectives", position.stacks
+        )
+        for position in positions
     ]
     name = f"start-{start}-collective-{first.collectives}-rank-{first.rank}"
     return SaveStacks(f"{stack_text.FOLDER}/{name}.txt", "".join(sections))
@@ -202,11 +204,11 @@ class HangWatch:
 
     def _report(self, positions: Sequence[Position]) -> Position:
         """Report a hang to the user, save the processes' stacks, and return the position of the one furthest behind."""
-        saved = stacks_file(self._round_number + 1, positions)
-        still_s = self._meter.sampled_at - self._meter.progressed_at
-        message = f"the script has begun no collective for {still_s:.0f} s: {describe(positions)}"
-        message += f"; see {saved.path} in the run folder"
+        stacks = stacks_file(self._round_number + 1, positions)
+        stalled_s = self._meter.sampled_at - self._meter.progressed_at
+        message = f"the script has begun no collective for {stalled_s:.0f} s: {describe(positions)}"
+        message += f"; see {stacks.path} in the run folder"
         if self._service.timeouts.on_hang == "auto":
             message += ". With elasticity.on_hang=replace, all processes would start again now"
-        self._service.report_hang(saved, message)
+        self._service.report_hang(stacks, message)
         return positions[0]
