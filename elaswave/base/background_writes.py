@@ -25,7 +25,7 @@ class BackgroundWrites:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        """Start with an empty queue and no thread: at creation, and in a forked child, which inherits none."""
+        """Start with an empty queue and no thread: at creation, and in a forked child, which inherits no thread."""
         lock = threading.RLock()
         self._has_work = threading.Condition(lock)
         self._has_caught_up = threading.Condition(lock)

@@ -67,7 +67,7 @@ class Keys:
         return NotElastic(f"{self._source}{name}", value, reason, remedy)
 
     def finish(self, without_effect: Container[str]) -> tuple[str, ...]:
-        """Check the keys that nobody has taken, and return their full names if none of them changes a result.
+        """Reject the config's unsupported keys that no `take` has consumed, and return the names of the harmless ones.
 
         Raises NotElastic, which names all keys that turn something on and are not in `without_effect`.
         """

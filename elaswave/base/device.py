@@ -164,7 +164,10 @@ def never_used_memory(device: torch.device) -> int:
 
 
 def utilization(device: torch.device) -> int | None:
-    """Return the recent utilization of a device in percent, or None where it isn't reported."""
+    """Return the recent utilization of a device in percent, or None where it isn't reported.
+
+    A kind of device whose query has failed once is not queried again.
+    """
     query = None if device == CPU else getattr(torch.get_device_module(device), "utilization", None)
     if query is None or device.type in _WITHOUT_UTILIZATION:
         return None

@@ -10,7 +10,7 @@ DESCRIPTORS_MAX = 3
 
 
 def send_message(channel: socket.socket, message: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
-    """Send a message as JSON behind its length, and pass open file descriptors along with it."""
+    """Send a message as length-prefixed JSON, and pass open file descriptors along with it."""
     data = json.dumps(message).encode()
     socket.send_fds(channel, [len(data).to_bytes(LENGTH_BYTES)], descriptors)
     channel.sendall(data)

@@ -105,6 +105,7 @@ def _uuid(driver: ctypes.CDLL, index: int) -> str:
 
 
 def _model(driver: ctypes.CDLL, index: int) -> GpuModel:
+    """Query the CUDA driver for a GPU's name, compute capability, memory size and number of multiprocessors."""
     handle = _handle(driver, index)
 
     def attribute(number: int) -> int:

@@ -110,7 +110,7 @@ class DeathWatch:
         self._thread.start()
 
     def mark_interrupted(self, epochs: range) -> None:
-        """Tell the worker that a failure has interrupted the views with these numbers, by writing them to its page."""
+        """Tell the worker through shared memory that a failure has invalidated these epochs of the job's membership."""
         offset = _RING[self._interruptions % len(_RING)]
         self._interruptions += 1
         with suppress(ValueError):  # the worker has ended, and its page is closed

@@ -70,7 +70,10 @@ class Patch:
         return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since))
 
     def for_classes(self, names: Container[str]) -> "Patch":
-        """Return a copy of the patch that requires the private names of only these classes, the ones in use."""
+        """Return a copy of the patch that requires the private names of only these classes, the ones in use.
+
+        A patch declares which private names of another library elaswave relies on.
+        """
 
         def is_wanted(target: str) -> bool:
             return target.partition(":")[2].partition(".")[0] in names

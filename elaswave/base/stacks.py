@@ -90,7 +90,7 @@ def capture() -> str:
 
 
 def publish(stands_still: bool) -> None:
-    """Publish this worker's stacks for its node if the worker stands still, or else withdraw the old ones.
+    """Publish this worker's stacks for its node if the worker makes no progress, or else withdraw the old ones.
 
     Old stacks would name a wrong line. Call it in a background thread, once a second.
     """

@@ -96,7 +96,7 @@ class View:
 def lost_between(old: View, new: View) -> tuple[ViewMember, ...]:
     """Return the members of `old` that have failed before `new`, without those that left as planned.
 
-    A view with such a failure interrupts the step; any other takes effect at the step's end.
+    A view (an agreed membership) with such a failure interrupts the step; any other takes effect at the step's end.
     """
     alive = set(new.worker_ids()) | new.departed
     return tuple([member for member in old.members if member.worker_id not in alive])

@@ -343,7 +343,7 @@ class RunObserver:
         return events
 
     def find_unmet_faults(self) -> bool:
-        """Record the faults that never came or were never detected, and return whether there are any.
+        """Record the planned faults that were never injected or never detected, and return whether there are any.
 
         Call it at the end of a job: with such a fault, the run has proved nothing.
         """

@@ -24,7 +24,7 @@ Results = Mapping[str, Sequence[tuple[int, int]]]  # by core or device, each rou
 
 
 def run_rounds(seconds: float) -> dict[str, Results]:
-    """Compute test rounds on all cores and accelerators for `seconds`, and return their digests by kind of device.
+    """Stress-test all cores and accelerators for `seconds`, and return the results' digests by kind of device.
 
     All cores are kept busy at once, and then all accelerators, as some faults need heat.
     """
@@ -47,7 +47,7 @@ def run_rounds(seconds: float) -> dict[str, Results]:
 
 
 def count_wrong(results: Results) -> dict[str, int]:
-    """Count for each core or device the rounds whose digest differs from the majority's, if there are any.
+    """Count for each core or device the test computations whose digest differs from the majority's; omit zeros.
 
     Where no digest has a majority, all rounds count as wrong.
     """
@@ -59,7 +59,7 @@ def count_wrong(results: Results) -> dict[str, int]:
 
 
 def _rounds_on(deadline: Deadline, place: tuple[torch.device, int]) -> list[tuple[int, int]]:
-    """Compute rounds on one core or device until the deadline, and return each round's operand set and digest."""
+    """Repeat a test computation on one core or device until the deadline; return each run's input seed and digest."""
     own_device, core = place
     if own_device == device.CPU:
         os.sched_setaffinity(0, {core})  # of this thread

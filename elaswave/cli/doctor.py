@@ -340,7 +340,11 @@ def _burn_in(seconds: float) -> Iterator[Finding]:
 def _check_gpus(
     machine: Machine, folder: Path, args: argparse.Namespace, *, can_run: bool
 ) -> tuple[list[Finding], dict[str, Any]]:
-    """Try NCCL if jobs need it and `can_run`; return the findings, and the report's entry about the GPUs."""
+    """Try NCCL if jobs need it and `can_run`; return the findings, and the report's entry about the GPUs.
+
+    The drill is a small job over NCCL in which one worker is killed. `has_carried` means that NCCL has worked before
+    the kill.
+    """
     from elaswave.cli import doctor_gpus, doctor_script  # these need torch
 
     gpus = doctor_gpus.describe_gpus()

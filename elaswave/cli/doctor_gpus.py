@@ -38,7 +38,7 @@ class Drill(NamedTuple):
 
 
 def run_drill(folder: Path, workers: int, timeout_s: float) -> Drill:
-    """Run a job on NCCL until it has survived a kill, or until anything else goes wrong."""
+    """Test NCCL with a small job in which a worker is killed; stop when NCCL works again, or anything goes wrong."""
     log.info(f"a job on {workers} GPUs, with a worker killed while the others wait in NCCL")
     trial = Trial(words=DRILL, workers=workers, folder=folder, timeout_s=min(timeout_s, DRILL_TIMEOUT_S))
     settings = f"--elasticity.collectives=nccl --elasticity.min_workers={workers}"

@@ -127,7 +127,11 @@ def run_trial(
 
 
 def remember_if_proven(sources: Sequence[str], rows: Sequence[Row]) -> Row:
-    """Remember a framework's untested sources if the table's rows prove them, and return a row that tells so."""
+    """Allowlist an untested framework release on this host if the trial runs have passed; return a row that says so.
+
+    `sources` names the framework's methods that differ from those of the tested releases, and `rows` are the results of
+    the trial.
+    """
     row = partial(Row, "untested release", "")
     folder = tried_sources.folder()
     if all(map(tried_sources.has_passed, sources)):

@@ -68,9 +68,9 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _for_unedited_script(fault: Fault) -> Fault:
-    """Return a fault in the form that is injected from outside, or raise ConfigError if it has none.
+    """Return the variant of a fault that is injected from outside the workers; raise ConfigError if there is none.
 
-    The workers of an unedited script that keeps its own processes inject nothing into themselves.
+    The workers of a script that isn't elastic can't inject faults into themselves.
     """
     if (outside := fault.for_unedited_script()) is None:
         raise ConfigError("SCENARIO", fault.what, f"{NEEDS_ELASTIC_JOB}; use kill, stop, term, hog or fill")

@@ -201,7 +201,7 @@ def _connect_to_loopback() -> None:
 
 
 def _problem_of_seed(seed: Address) -> str:
-    """Return why a node can't be reached, or an empty text if something listens there."""
+    """Return why a rendezvous address can't be reached, or an empty text if something listens there."""
     if problem := _error_of(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
         return f"its name has no address: {problem}"
     if not tcp.own_address([seed]):

@@ -122,8 +122,8 @@ def _has_events_of_ranks(folder: Path) -> bool:
 def _has_steps(folder: Path) -> bool:
     """Return whether the run is an elastic job, which a signal stops only after the current step.
 
-    That is so if a worker has joined, and the script is not marked as keeping its own processes. The lack of such a
-    mark alone says nothing: agents record marks a moment later.
+    That is so if a worker has joined, and no marker file says that the script runs as under plain torchrun. The lack of
+    such a file alone says nothing: agents write it a moment later.
     """
     return _has_events_of_ranks(folder) and not marks.any_keeps_processes(folder)
 

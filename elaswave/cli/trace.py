@@ -137,7 +137,10 @@ class Player:
             self._next_period()
 
     def tick(self, agents: Agents, events: Iterable[RawEvent]) -> None:
-        """Take in new events, kill agents whose notice has run out, and move to the next period when it is due."""
+        """Advance the replay of the spot trace: process new events, kill preempted agents, and change machines if due.
+
+        A preempted agent is killed when its grace period is over. Each agent stands for one machine.
+        """
         for event in events:
             if event["kind"] == Kind.STEP_COMMITTED and not self._run.event_counts[Kind.STEP_COMMITTED]:
                 self._starts_s.append(event["t"] - self._began_t)

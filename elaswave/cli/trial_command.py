@@ -40,6 +40,9 @@ REMEDY = "give the Python script that its workers run"
 def trial_of_command(trial: Trial, workers: int | None) -> Iterator[tuple[Trial, Row]]:
     """Yield the trial of the command's script, with the folder, variables and files that the command gives it.
 
+    The command is a toolkit's CLI or a shell script. It is run until it calls torchrun, to find the training script
+    that `elaswave doctor` should test.
+
     `workers` is the user's choice, which wins over the command's. Raises ConfigError if there is no such script.
     """
     name = os.path.basename(trial.words[0])
@@ -158,7 +161,8 @@ def _is_python(program: str) -> bool:
 def _as_changed(given: Mapping[str, str], passed_on: Mapping[str, str], site: str) -> dict[str, str]:
     """Return this process's variables, with the changes that a toolkit's command has made to its environment.
 
-    The command got `given`, and gave `passed_on`. `site`, the folder of the doctor's hook, is left out of PYTHONPATH.
+    The command got the variables `given`, and gave `passed_on` to its script. `site`, the folder of the doctor's hook,
+    is left out of PYTHONPATH.
     """
     changed = {name: value for name, value in passed_on.items() if given.get(name) != value}
     if "PYTHONPATH" in changed:

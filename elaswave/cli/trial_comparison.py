@@ -155,7 +155,7 @@ def _evaluation_of(name: str, step: int, training: Training) -> Series:
 
 
 def _worst_row(what: str, rows: Mapping[str, Row], without_rows: str) -> Row:
-    """Sum up the rows of many named numbers in one row, which shows the gravest result.
+    """Sum up the rows of many named numbers in one row, which shows the worst result.
 
     Without any rows, its remark is `without_rows`.
     """
@@ -168,7 +168,7 @@ def _worst_row(what: str, rows: Mapping[str, Row], without_rows: str) -> Row:
 
 
 def _severity_key(row: Row) -> tuple[bool, bool, bool]:
-    """Return a sort key that puts the gravest row first: problems, then uncompared rows, then rough agreement."""
+    """Return a sort key that puts the worst row first: problems, then uncompared rows, then rough agreement."""
     return not row.is_problem, row.is_compared, row.remark.startswith("agrees")
 
 
@@ -235,7 +235,10 @@ def _not_comparable(row: Row, why: str) -> Row:
 
 
 def _step_by_step(stock: Series, ours: Series, tolerance: float, *, has_steps: bool = True) -> Row:
-    """Compare two series in their common steps. The row shows the first step that differs, or else the last one."""
+    """Compare two series in their common steps. The row shows the first step that differs, or else the last one.
+
+    `stock` is from the run under torchrun, and `ours` from that under elaswave.
+    """
     steps = _common_steps(stock, ours)
     if not steps:
         return Row("", f"{stock[min(stock)]:.3g}", "-", "DIFFERS, as only torchrun has it", is_problem=True)
@@ -261,7 +264,10 @@ def _is_close(expected: float, value: float, tolerance: float) -> bool:
 
 
 def _has_finite_counterparts(stock: Series, ours: Series) -> bool:
-    """Return whether two series have steps in common, and only finite values in those."""
+    """Return whether two series have steps in common, and only finite values in those.
+
+    `stock` is from the run under torchrun, and `ours` from that under elaswave.
+    """
     steps = _common_steps(stock, ours)
     return bool(steps) and all(math.isfinite(stock[step]) and math.isfinite(ours[step]) for step in steps)
 

@@ -203,6 +203,7 @@ class Trial:
             return self._run(plan, torchrun_words(job, 0), environment, self.server)
 
     def _job_spec(self, folder: Path, variables: Mapping[str, str]) -> JobSpec:
+        """Describe a single-node job that runs the trial's script as `elaswave run` would, with this run folder."""
         program = [*program_words("elaswave", "elaswave"), "run", f"--workers={self.workers}"]
         return JobSpec(
             run_id=folder.name,
@@ -232,7 +233,7 @@ class Trial:
     def _run(
         self, plan: TrialPlan, command: Sequence[str], environment: Mapping[str, str], server: ForkServer | None
     ) -> TrialRun:
-        """Start torchrun with `command`, wait until the plan is done, kill all processes, and return the result."""
+        """Start torchrun for one trial run, wait until it has done its steps, kill it, and return its measurements."""
         folder = Path(plan.folder)
         log = folder / "output.log"
         launcher = _start(command, {**environment, PLAN_VARIABLE: json.dumps(asdict(plan))}, log, server)

@@ -75,7 +75,7 @@ def _cost_row(what: str, stock: float | None, ours: float, text_of: Callable[[An
 
 
 def attention_rows(output: str) -> Iterator[Row]:
-    """Yield a row with the price of deterministic attention, if the job with this output has told one."""
+    """Yield a row with the overhead of deterministic attention, if the job has printed it in `output`."""
     if match := re.search(rf"elaswave: {SUBJECT} (.*)", output):
         yield Row(SUBJECT, "", "", match[1])
 
@@ -174,7 +174,7 @@ def _problem_after(kill: Kill, healthy: TrialRun, killed: TrialRun) -> str:
 
 
 def end_row(healthy: TrialRun) -> Row:
-    """Say which part of the script no run has reached."""
+    """Return the row of the doctor's table that says whether the trial reached the script's end, or what it skipped."""
     what = "end of the script"
     if healthy.has_ended and healthy.compared_step is None:
         return Row(what, "", "reached")

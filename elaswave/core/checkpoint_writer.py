@@ -195,7 +195,7 @@ class CheckpointWriter:
         self._interruption = message if 0 < lost_step < step and informs_user else ""
 
     def finish_saves(self, group: Group, timeout_s: float) -> bool:
-        """Wait until each checkpoint is complete or has failed; false if one takes longer. Collective."""
+        """Wait until each pending checkpoint is complete or has failed; return False after `timeout_s`. Collective."""
         deadline = Deadline(timeout_s)
         informs_user = group.rank == 0
         while True:

@@ -301,9 +301,10 @@ def checked_folder(config: Config, run_folder: Path | None) -> Path | None:
 
 
 def writers_of(member: "Member", layout_number: int) -> str:
-    """Return the name of the job, training, view and layout in which parts are written; see `CheckpointPart.writers`.
+    """Return an id for the set of workers that write one checkpoint together; see `CheckpointPart.writers`.
 
-    Views tell a job's restarts apart, after which its layouts are numbered anew.
+    It consists of the job's random name, the index of the training, the membership epoch and the shard layout. The
+    epoch tells a job's restarts apart, after which its layouts are numbered anew.
     """
     return f"{member.client.newest_view.lineage} {member.training_index} {member.entered_epoch} {layout_number}"
 

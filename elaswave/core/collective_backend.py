@@ -93,9 +93,9 @@ def _name_of(members: Sequence[str]) -> str:
 
 
 def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
-    """Return the distinct groups of several members, in an order on which all members agree.
+    """Return the distinct groups of several members, in the order in which all initialize their process groups.
 
-    The groups along one axis of a grid are neighbours in it, so that they can form at the same time.
+    The groups along one axis of the device mesh are adjacent in it, so that they can be initialized at the same time.
     """
     ranks = {member: rank for rank, member in enumerate(everyone.members)}
 
@@ -167,9 +167,9 @@ class CollectiveBackend:
     def order(
         self, everyone: Group, groups: Sequence[Group] | None, device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
-        """Run a reduction like `carry`, but asynchronously once process groups have formed.
+        """Enqueue a reduction asynchronously on torch's process groups; without them, use the built-in transport.
 
-        It then needs no message between hosts, and no device sync.
+        Unlike `carry`, the asynchronous path needs no message between hosts, and no device sync.
 
         `work` is called once, and enqueues its collectives on the current stream. Its results are valid here after
         `prove`, and for the job after a vote that follows every member's `prove`. Raises PeerLost, also if a
@@ -217,7 +217,7 @@ class CollectiveBackend:
             self._compare_samples(everyone, "")
 
     def _compare_samples(self, everyone: Group, why: str) -> bool:
-        """Check NCCL's results since the last check by samples, and return whether they are right. Collective.
+        """Verify NCCL's results since the last check by sampled checksums; return whether they are right. Collective.
 
         If they are wrong, or a member had an error, all fall back to the built-in transport. `why` is this member's
         error, if it had one. Raises PeerLost if unchecked results of asynchronous collectives may have been used.
@@ -264,7 +264,11 @@ class CollectiveBackend:
         return False
 
     def note_commit(self) -> None:
-        """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end."""
+        """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end.
+
+        NCCL is not trusted right after its initialization: the workers compare checksums of its results in its first
+        steps.
+        """
         if self._must_report_nccl_off:  # not earlier, as the output of a restarted worker is hidden until it trains
             self._report_nccl_off()
         if self._has_compared:
@@ -282,7 +286,7 @@ class CollectiveBackend:
         return is_forming or self._steps_to_check > 0
 
     def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
-        """Make all members repeat the step in a new view, after a process group has failed in the caller's hands.
+        """Make all members reconnect and repeat the step, after a process group has raised `error` in the caller.
 
         This is for callers that use the process group from `present` directly. Raises as `order` does.
         """
@@ -290,7 +294,11 @@ class CollectiveBackend:
         self._interrupt_all(everyone, error)
 
     def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
-        """Force a new view after an enqueued collective has failed here, as others may continue or block in it."""
+        """Make all members abort the step and reconnect, after an enqueued collective has failed on this worker.
+
+        The others may otherwise continue, or block in that collective. This raises PeerLost once the nodes have
+        published a new view of the membership.
+        """
         if _is_device_failure(error):
             raise error
         groups = self._unconfirmed
@@ -340,7 +348,7 @@ class CollectiveBackend:
         return self._kind is Collectives.NCCL and self._failures < FAILURES_MAX
 
     def prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """Let process groups form, and return whether all members use them for the next operation. Collective."""
+        """Advance the initialization of torch's process groups; return whether all members use them now. Collective."""
         if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
             self._recorder.emit(Error, message=why)
         self._kind = resolve(self._kind, device)
@@ -350,7 +358,7 @@ class CollectiveBackend:
         return self._agreed
 
     def _has_process_groups(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """Return whether all members use process groups for the next operation, as `prepare` does.
+        """Return whether all members use torch's process groups for the next operation, and not the built-in transport.
 
         A large job first waits until they have formed, or have failed too often.
         """
@@ -428,7 +436,7 @@ class CollectiveBackend:
         return (result,), ""
 
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
-        """Advance the formation of process groups, and agree on whether to use them from now on."""
+        """Advance the initialization of torch's process groups, and agree on whether to use them from now on."""
         if self._edits != self._communicator.edit_count:
             self._reset_for_new_members(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
@@ -452,7 +460,7 @@ class CollectiveBackend:
                 group.checksums = Checksums(group.rank, members)
 
     def _exchange_progress(self, everyone: Group, device: torch.device) -> bool:
-        """Exchange how far all process groups are, and return whether some have begun to form now. Collective.
+        """Exchange the progress of initializing process groups; return whether further ones have begun. Collective.
 
         NCCL may hang if a device connects several communicators at once. So a group begins when it is the next one of
         all its members, and their earlier ones are ready.
@@ -536,7 +544,7 @@ class CollectiveBackend:
         return not any(is_blocked for (is_blocked,) in gather_rows(everyone, [self._is_blocked]))
 
     def _start_next_group(self, device: torch.device) -> None:
-        """Begin to form the next process group in the background."""
+        """Begin to initialize the next torch process group in the background."""
         assert self._groups is not None
         if self._kind is Collectives.NCCL and device.type == "cuda":
             torch.cuda.empty_cache()  # NCCL can't allocate from torch's cache, which may have filled the device
@@ -567,7 +575,7 @@ class CollectiveBackend:
     def event_fields(self) -> CommitFields:
         """Return the commit event's field that names the backend, and reset the tracking for the next step.
 
-        A process group is named only if it has carried all of the step.
+        A process group is named only if it has done all of the step's communication.
         """
         has_staged = self._has_staged
         self._has_staged = False

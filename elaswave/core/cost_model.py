@@ -78,7 +78,7 @@ class AgreedCosts:
 
 
 def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], rules: SlownessRules) -> AgreedCosts:
-    """Merge the reports of all members from the commit of a step, and forget former members.
+    """Update the cost model and the straggler status with all members' layer timings of a step; forget former members.
 
     If all members are slow, none is a straggler. A straggler's times don't raise the costs of its layers.
     """

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 def choose_denormals(member: "Member", before: Denormals) -> None:
-    """Set denormal flushing by the config, or else as `before` the resume. Call it before the first step."""
+    """Set whether denormal floats are flushed to zero: by the config, or with `auto` as `before` the resume.
+
+    Call it before the first step.
+    """
     training = member.config.training
     treatment = before if training.denormals is Denormals.AUTO else training.denormals
     if treatment is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():

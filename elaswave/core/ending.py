@@ -83,10 +83,10 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
 
 
 def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Collection[str]:
-    """Return the leaving members that may go now: as many as the snapshots cover.
+    """Return those of the `leaving` workers that can go now without taking the last copy of a shard with them.
 
-    The others follow after the recovery, which makes new snapshots, without a step. If the state can't be handed over,
-    the step is saved, and all of them go.
+    The others follow after the recovery, which makes new in-memory snapshots, without a step. If the state can't be
+    handed over, a checkpoint is saved, and all of them go.
     """
     in_order = [worker_id for worker_id in group.members if worker_id in leaving]
     covered = covered_by_snapshots(in_order, member.engine.holders_of_state())
@@ -107,7 +107,10 @@ def save_step(member: Member) -> None:
 
 
 def _stop_job(member: Member, group: Group) -> None:
-    """Stop the job: all members that have the state leave after the same step."""
+    """Stop the job gracefully: save a checkpoint of the current step, and tell the user how to resume. Collective.
+
+    This is for when all members that have the training state leave after the same step.
+    """
     save_step(member)
     group.barrier()
     member.has_stopped = True
@@ -147,7 +150,10 @@ def exit_status(member: Member) -> int:
 
 
 def finish_together(member: Member) -> bool:
-    """Wait until all members have committed and saved the last step; false if a failure may have rolled it back."""
+    """Wait until all members have committed and saved the last step; false if a failure may have rolled it back.
+
+    Collective. After a failure, this runs the recovery before it returns, and the caller tries again.
+    """
     try:
         member.finish_line.wait_for_all()
         member.engine.finish()
@@ -204,7 +210,7 @@ def leave_loop(member: Member) -> None:
 
 
 def leave_with_block(member: Member, error: BaseException | None) -> None:
-    """Close the member when a script that iterates over attempts of steps leaves the `with` block of its job.
+    """Clean up this worker when the script leaves the `with` block of its job, perhaps with an `error`.
 
     A failure is reported first; without one, a training that is still running is ended.
     """

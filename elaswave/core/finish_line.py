@@ -57,7 +57,11 @@ class FinishLine:
                 )
 
     def _listen_to(self, peer: int) -> tuple[torch.Tensor, PendingMessage]:
-        """Return the buffer and the handle for a peer's last step number, posting the receive once in each view."""
+        """Return the buffer and the handle for a peer's last step number, posting the receive once in each view.
+
+        A peer sends that number when it leaves its training loop. A view is one membership of the job, numbered by
+        `epoch`.
+        """
         world = self._member.world()
         if world.epoch != self._epoch:
             self._epoch = world.epoch

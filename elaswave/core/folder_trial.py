@@ -75,7 +75,7 @@ class Verdict(NamedTuple):
 
 
 def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
-    """Yield the gravest problem of each folder, from what the nodes have found when they tested it.
+    """Yield the worst problem of each folder, from the nodes' tests of writing, renaming and deleting there.
 
     A verdict's last field says whether the job is refused, or only warned.
     """
@@ -93,7 +93,7 @@ def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
 
 
 def marks_to_see(node: str, findings: Sequence[Finding]) -> list[Finding]:
-    """Return the findings of the previous node in a ring, whose mark files this node must see.
+    """Return the findings of the previous node in a ring, whose marker files this node must see.
 
     If each node shares a folder with the one before it, all do.
     """
@@ -203,7 +203,7 @@ class FolderTrial:
         return ""
 
     def _check_sharing(self, group: Group | None, node: str, findings: Sequence[Finding]) -> None:
-        """Check that the folders are shared: each node must see the mark files of the node before it. Collective.
+        """Check that the folders are shared: each node must see the marker files of the node before it. Collective.
 
         `node` is this node's id on the one worker that checks for it, and empty on the others. The job waits for the
         answer only where several nodes write one checkpoint; other folders are watched in the background.
@@ -220,7 +220,7 @@ class FolderTrial:
             self._watcher.start()
 
     def _watch(self, wanted: Sequence[Finding]) -> None:
-        """Warn if the `wanted` mark files of another node don't appear, then delete this node's; runs in a thread."""
+        """Warn if the `wanted` marker files of another node don't appear, then delete this node's; runs in a thread."""
         end_of_marks = Deadline(2 * SEEN_S)  # the next node may have begun to look later
         verdicts = self._look_for(wanted, SEEN_S)
         _follow(verdicts, informs_user=not self._closing.is_set())
@@ -228,7 +228,7 @@ class FolderTrial:
         self._remove_marker_files()
 
     def _look_for(self, findings: Sequence[Finding], timeout_s: float) -> list[Verdict]:
-        """Wait for the findings' mark files to appear, and return a warning for each one that doesn't in time."""
+        """Wait for the findings' marker files to appear, and return a warning for each one that doesn't in time."""
         deadline = Deadline(timeout_s)
         while findings := [finding for finding in findings if not self._sees(finding)]:
             if deadline.passed() or self._closing.wait(storage.POLL_S):
@@ -245,7 +245,7 @@ class FolderTrial:
         ]
 
     def _sees(self, finding: Finding) -> bool:
-        """Return whether this node sees another node's mark file.
+        """Return whether this node sees another node's marker file.
 
         Nodes may have different paths for one folder. A framework's unsharded checkpoints need no common folder.
         """

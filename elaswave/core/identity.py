@@ -191,7 +191,10 @@ def job_identity(config: Config, data_identity: str, training: Mapping[str, str]
 
 
 def readable_settings(identity: Mapping[str, str]) -> dict[str, str]:
-    """Return as many of the fingerprint's settings as fit in a report, for the message to a refused worker."""
+    """Return as many of the fingerprint's settings as fit in a report, for the message to a refused worker.
+
+    `identity` contains all settings that must be equal on the workers of a job. Long values are shortened.
+    """
     shown = dict[str, str]()
     bytes_left = SETTINGS_BYTES_MAX
     for name, value in identity.items():

@@ -61,7 +61,10 @@ _is_exiting = False
 
 
 def begin_interim(membership: InterimMembership) -> None:
-    """Keep this process a member of the job after a training, until the next training or the script's end."""
+    """Keep this process a member of the job after a training, until the next training or the script's end.
+
+    A script may train several times, and its processes keep their connections in between.
+    """
     global _membership
     membership.client.report_training_ended()
     # The member's own callback would keep the finished training in memory.

@@ -180,7 +180,9 @@ def _attention_releases(member: Member) -> dict[str, str]:
 
 
 def take_rank(member: Member) -> None:
-    """Wait for a rank, and record it; in a later training the member has one.
+    """Join the job: wait until it gives this worker a rank, record that, and run the checks for new workers.
+
+    In a later training of the same script, the worker has its rank already.
 
     A warm spare waits in here until it is needed, or raises Dismissed.
     """

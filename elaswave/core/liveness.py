@@ -77,7 +77,10 @@ class Liveness:
         self._is_new = False  # the next batch has a new shape, so it may be compiled
 
     def note_point(self, step: int, point: StepPart | Phase) -> None:
-        """Report that the worker has reached a point of the step after `step`, with the timeout for the next one."""
+        """Report to the agent's hang detector that the worker has reached `point` in the step after `step`.
+
+        The report includes the timeout for reaching the next point. `losses` counts the failures in this step.
+        """
         self._where = f"{point} of step {step + 1}"
         self._waiting = False
         losses = min(self.losses_after(step), LOSSES_MAX)
@@ -123,7 +126,10 @@ class Liveness:
             )
 
     def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """Report that the worker is blocked, and after a while that `peers` block it; see `WaitWatcher`."""
+        """Tell the agent's hang detector that this worker is blocked, and after a while that it waits for `peers`.
+
+        `quiet_s` is how long it has waited for `what`; see `WaitWatcher`.
+        """
         peers = list(peers)
         self.check_peers(peers)
         if not self._waiting:

@@ -16,7 +16,9 @@ from elaswave.launch.worker import successor
 
 
 def restart_with_main_worker(member: Member) -> None:
-    """Restart all workers, one of them as the main one. Collective, between two steps.
+    """Restart all workers from a checkpoint because the main worker is lost. Collective, between two steps.
+
+    No survivor has run the script's setup under `if job.is_main:`, so one of the restarted workers does.
 
     If the step can't be saved, the first survivor takes over instead, as the state would otherwise be lost.
     """
@@ -33,7 +35,10 @@ def restart_with_main_worker(member: Member) -> None:
 
 
 def _save_and_restart(member: Member) -> None:
-    """Save the last step and restart all workers from it; return only if that is impossible. Collective."""
+    """Save the last step and restart all workers from it; return only if that is impossible. Collective.
+
+    Rank 0 asks for a successor: its next process runs the script as the main worker.
+    """
     world = member.world()
     restart = member.restart
     if not all(gather_json(world, restart.is_possible and not member.client.is_leaving)):

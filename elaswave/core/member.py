@@ -249,7 +249,10 @@ class Member:
             self.communicator.await_device(device_copies.record_event(self.device))
 
     def keep_pace(self) -> None:
-        """Limit how far the device lags behind the host, so that progress is known. Call it after enqueueing a pass."""
+        """Limit how far the host runs ahead of the device, so that reported progress is real.
+
+        Call it after enqueueing a forward or backward pass.
+        """
         if not self._uses_accelerator:
             return
         self._passes.append(device_copies.record_event(self.device))
@@ -309,9 +312,9 @@ class Member:
         return digest_of(self.identity)
 
     def prepare_offer(self) -> Offer:
-        """Return the digest and the readable settings that this process joins with, by which a mismatch is refused.
+        """Return the digest and a readable form of the settings with which this worker asks to join the job.
 
-        They are fixed as of the first step of its first training.
+        The job refuses a worker whose settings differ. They are computed once, before the process's first training.
         """
         if self._offer is None:
             facts = cpu_limits(self.config) | readable_settings(self.identity)
@@ -333,7 +336,7 @@ class Member:
         self.recorder.emit(Metrics, step=self.step, **values)
 
     def _on_view(self, view: View) -> None:
-        """Store a view that has just arrived, and interrupt the current work if the view invalidates it."""
+        """Store a new membership of the job (a view), and interrupt the current step if the view invalidates it."""
         self.has_had_main |= bool(view.main)
         # If the main worker's successor already has a free device, pause until it has joined.
         has_device = view.successor is not None and view.member(view.successor.replaces) is None

@@ -75,7 +75,7 @@ class Ownership:
         return records
 
     def acquire(self, *, waits: bool) -> None:
-        """Take the leases of all folders, once this worker has a rank.
+        """Take the leases that keep other jobs out of this job's checkpoint folders, once this worker has a rank.
 
         Raises NotOwner if another job uses a folder; without `waits`, a later step raises it.
         """
@@ -115,7 +115,7 @@ class Ownership:
                 folder_lease.confirm()
 
     def release(self) -> None:
-        """Give up the leases, once the training is over and all its checkpoints are written."""
+        """Give up the leases of the checkpoint folders, once the training is over and its checkpoints are written."""
         if self._stopping.is_set():
             return
         self._releases = True

@@ -44,7 +44,9 @@ class Recovery:
 
 
 def recover(member: Member, cause: str = LOST, target: View | None = None, *, is_intact: bool = False) -> None:
-    """Enter the next view. Starts over whenever another member fails meanwhile.
+    """Recover from a failure or a change of members: reconnect, replan and restore the state in the next view.
+
+    A view is an agreed membership of the job. The recovery starts over whenever another member fails meanwhile.
 
     Args:
         target: the view to enter, if it does not interrupt a step; the current view to restore its state.
@@ -79,7 +81,9 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
 def _enter_view(
     member: Member, recovery: Recovery, target: View | None, interrupted_at: float, *, is_intact: bool
 ) -> View | None:
-    """Go through the phases of a recovery once; return a newer view to enter instead, if a replacement has come.
+    """Go through the phases of a recovery once: detect, agree on the membership (view), plan, reconnect, restore.
+
+    Returns a newer view to enter instead if a replacement worker has arrived meanwhile, and otherwise None.
 
     `interrupted_at` is the monotonic time at which the recovery began; see `recover` for `target` and `is_intact`.
     """
@@ -120,7 +124,7 @@ def _enter_view(
 
 
 def _next_view(member: Member) -> View:
-    """Wait until there is a view that this worker can enter, as the job isn't paused in it, and return it."""
+    """Wait until there is a membership (view) in which the job can continue and isn't paused, and return it."""
     deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
     while (
         target := member.views.next_to_enter(member.client.worker_id, member.communicator.inbox.newest_peer_epoch)
@@ -130,7 +134,7 @@ def _next_view(member: Member) -> View:
 
 
 def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_same_view: bool) -> None:
-    """Set up the transport for a view and the plan's groups; within the same view, only the groups change."""
+    """Connect to the members of a view, and create the plan's groups; within the same view, only the groups change."""
     all_groups = {WORLD: GroupSpec(view.worker_ids()), **groups}
     if is_same_view:
         member.communicator.regroup(all_groups)

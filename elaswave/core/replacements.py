@@ -102,7 +102,9 @@ def _median_s(times_us: Sequence[int]) -> float | None:
 
 
 def choose_replacement(timings: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
-    """Return what to do about failed members, and a text that says why; None if none has failed or is being replaced.
+    """Choose whether to wait for failed workers' replacements or to go on with fewer; return that with a reason.
+
+    The choice is None if no member has failed or is being replaced.
 
     Each choice is rated by when the run would finish. Without measurements, at the first failure, nobody is waited for.
     A step with fewer members is assumed to take longer in proportion.
@@ -134,7 +136,7 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
 
 
 def wait_for_standby(member: "Member", view: View) -> View | None:
-    """Wait for the view with a failed worker's replacement, and return it; None if it takes too long. Collective.
+    """Wait for a failed worker's replacement; return the membership (view) with it, or None on a timeout. Collective.
 
     The replacement can replay from then on. The members wait only after the first failure in a step: replacements that
     fail, too, would interrupt it again and again.
@@ -147,7 +149,9 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
-    """Leave the job if the main worker's node is gone, and its successor needs this worker's device.
+    """Leave the job if this worker was chosen to give its device to the replacement of the main worker.
+
+    That happens when the main worker's node is gone. The replacement is called its successor.
 
     Args:
         is_last: no other member has the state.

@@ -137,7 +137,10 @@ class Restart:
         os._exit(EXIT_GOES_BACK)
 
     def after_lost_state(self, error: Unrecoverable) -> NoReturn:
-        """Go back to the newest checkpoint if the job resumes by itself, or NCCL has crashed; otherwise raise."""
+        """Handle a failure that has lost training state: restart all workers from the newest checkpoint, or raise.
+
+        They restart only if the job is set to resume by itself, or NCCL has crashed.
+        """
         member = self._member
         has_trained = member.has_committed_step or member.training_index
         if has_trained and member.collective_backend.faults.has_crashed():
@@ -198,7 +201,7 @@ class Restart:
         self.end_process()
 
     def _note_going_back(self, run_folders: Sequence[Path], message: str) -> None:
-        """Record the restart among the events of the script's earlier trainings."""
+        """Record the restart from a checkpoint in the event logs of the script's earlier trainings."""
         for training, run_folder in enumerate(run_folders):
             checkpoints, recorder = self._of_training(training, run_folder)
             step = 0 if (newest := checkpoints.newest()) is None else folders.step_of(newest)
@@ -222,7 +225,7 @@ class Restart:
         return checkpoints, recorder
 
     def _count_try(self, run_folder: Path, step: int) -> tuple[bool, int]:
-        """Record an attempt to go back to `step`.
+        """Count an attempt to roll back to the checkpoint of `step`, by a marker file in the run folder.
 
         Returns whether this worker is the first to go back from its view, and how often the job went to `step` before.
         """
@@ -262,7 +265,7 @@ class Restart:
         member.views.agreed_next = view or member.client.newest_view
 
     def _await_view(self, request: Request) -> View | None:
-        """Wait for a view with all the restarted workers, and return it; None if they don't come."""
+        """Wait until all restarted workers have joined; return that membership (view), or None if they don't come."""
         member = self._member
         client = member.client
         settings = member.config.elasticity

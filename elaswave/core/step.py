@@ -34,7 +34,9 @@ Gather = Callable[[list[Any]], Reports]  # this member's report -> the reports o
 
 
 def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator[Attempt]:
-    """Yield every step until it is committed; each attempt lies between `begin_attempt` and `end_attempt`.
+    """Drive the training loop: join the job, and yield an attempt at each step until that step is committed.
+
+    A step that a failure interrupts is yielded again. Each attempt lies between `begin_attempt` and `end_attempt`.
 
     A spare waits in here until it is needed. A worker that leaves early, or was never needed, exits in here: code after
     the loop runs only on workers that have trained to the end.
@@ -96,7 +98,10 @@ def commit_step(member: Member) -> None:
 
 
 def record_commit(member: Member, result: StepResult) -> None:
-    """Record a committed step. A recovery calls this, too, if a failure came between the vote and here."""
+    """Advance this worker's counters, timings and events for a step that all members have agreed to commit.
+
+    A recovery calls this, too, if a failure came between the vote and here.
+    """
     member.ownership.check()
     member.set_step(result.number)
     member.loss = result.loss
@@ -159,7 +164,7 @@ def report_holders(member: Member, holders: Group) -> None:
 
 
 def _leave_with_nodes(member: Member, group: Group, signals: Mapping[str, int]) -> None:
-    """Add all workers of the signalled nodes to the leavers.
+    """Mark all workers of the nodes that have got SIGTERM or SIGINT as leaving; `signals` is by worker id.
 
     They leave after the same step, also those that have not read their node's message yet.
     """
@@ -170,7 +175,7 @@ def _leave_with_nodes(member: Member, group: Group, signals: Mapping[str, int]) 
 
 
 def end_attempt(member: Member, error: BaseException | None) -> bool:
-    """End an attempt, perhaps with an error: recover, or continue with the next step.
+    """End an attempt at a step: recover if a peer has failed or state is damaged, or else apply membership changes.
 
     Returns whether the step is retried. False with an error means that the error is the script's own.
     """
@@ -185,7 +190,7 @@ def end_attempt(member: Member, error: BaseException | None) -> bool:
 
 
 def change_members(member: Member) -> bool:
-    """Let members leave or join, or relieve a straggler, between two steps; return False if nothing has changed."""
+    """Let workers leave or join, replace a straggler, or rebalance, between two steps; return whether any happened."""
     engine = member.engine
     try:
         if member.leavers:

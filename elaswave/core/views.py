@@ -13,7 +13,7 @@ from elaswave.launch.worker.exit_report import this_worker
 
 
 def first_interrupting(current: View, received: Sequence[View], *, is_recovered: bool) -> View | None:
-    """Return the first received view that interrupts a worker in view `current`, or None.
+    """Return the first received membership (view) that interrupts a worker in the view `current`, or None.
 
     Once the worker has recovered and trains, only a failure or a relink interrupts it; joins and planned leaves wait
     for the step boundary. During a recovery any departure interrupts, and so does a change of primary, after which
@@ -30,7 +30,10 @@ def first_interrupting(current: View, received: Sequence[View], *, is_recovered:
 
 
 def end_of_interruptions(start: View, received: Sequence[View]) -> View:
-    """Return the view in which a recovery into `start` would end, as later views interrupt it one after another."""
+    """Return the view in which a recovery into `start` would end, as later views interrupt it one after another.
+
+    A view is an agreed membership of the job. One that has lost a further member interrupts a running recovery.
+    """
     target = start
     while (later := first_interrupting(target, received, is_recovered=False)) is not None:
         target = later
@@ -61,7 +64,7 @@ class WorkerViews:
         return self.newer[-1].epoch if self.newer else self.entered_epoch
 
     def note_received(self, view: View) -> int | None:
-        """Store a view; returns the number of the first view that invalidates current work, if there is one."""
+        """Store a new membership (view); return the epoch of the first one that invalidates current work, or None."""
         self.newer.append(view)
         if self.current is None:
             return None
@@ -69,7 +72,7 @@ class WorkerViews:
         return None if interruption is None else interruption.epoch
 
     def next_to_enter(self, worker_id: str, epoch_of_peers: int) -> View | None:
-        """Return the view to enter, at the end of the chain from the current one; None if none yet, or it is paused.
+        """Return the membership (view) that this worker recovers into next; None if there is none yet, or it is paused.
 
         A worker whose node was unreachable for a moment gets only the newest view, and enters that, while others may
         enter an earlier one. Nothing interrupts those others, so they follow once they hear from it.

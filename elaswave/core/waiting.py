@@ -68,7 +68,7 @@ class ReplacementWait:
         return settings.wait_for_workers_s + settings.start_timeout_s
 
     def review(self, reason: str, *, is_coming: bool = True) -> Review:
-        """Agree with the other survivors on whether the wait goes on, and call `on_review`.
+        """Agree with the other survivors on whether to keep waiting for replacement workers, and call `on_review`.
 
         Collective; raises PeerLost. `reason` says what the survivors need further workers for.
         """
@@ -84,7 +84,7 @@ class ReplacementWait:
         return self._review(reason, is_coming=is_coming, is_leaving=False)
 
     def next_view(self, reason: str = "") -> View | None:
-        """Wait in a recovery until all have a view with further members, and return it; None if none comes.
+        """Wait in a recovery for replacement workers; return the membership (view) with them, or None if none comes.
 
         Collective.
         """
@@ -103,14 +103,17 @@ class ReplacementWait:
             poll_views(member)
 
     def await_view(self, reason: str) -> None:
-        """Wait for the `next_view`, and raise PeerLost to make the recovery enter it; return if none comes."""
+        """Wait for replacement workers, and raise PeerLost to restart the recovery with them; return if none comes."""
         if (view := self.next_view(reason)) is not None:
             self._member.views.agreed_next = view
             raise PeerLost(view.epoch)
         self.end()
 
     def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> Review:
-        """Exchange the survivors' states, and decide whether the wait is over; the first round announces the wait."""
+        """Decide with the other survivors whether waiting for replacement workers is in vain. Collective.
+
+        The first call also tells the user that the job waits.
+        """
         member = self._member
         group = self._survivors()
         now_s = member.recorder.clock.monotonic()
@@ -135,7 +138,7 @@ class ReplacementWait:
         return Review(min(epochs), why_over, is_stopped=is_stopped)
 
     def end(self) -> None:
-        """Record that the wait has ended, and tell the user.
+        """Record that the wait for replacement workers has ended, and tell the user.
 
         Every survivor records it, as the one that has recorded the beginning may have failed.
         """

@@ -163,7 +163,7 @@ def variables_for_workers(settings: Elasticity) -> dict[str, str]:
 
 
 def adopt_timeout(timeout: timedelta | None) -> None:
-    """Let this worker's later jobs wait for a busy rank for as long as a script has asked its process group to."""
+    """Raise the collective timeout of this worker's later jobs to match the script's timeout for its process group."""
     if timeout is None or timeout.total_seconds() in TORCH_TIMEOUTS_S:
         return
     settings = elasticity_of({}, os.environ)

@@ -20,7 +20,7 @@ FRACTION_BITS = 44  # fractional bits of fixed-point sums, at a scale of 1
 Tensors = Sequence[torch.Tensor]
 Before = Sequence[torch.Tensor | None]  # sums to which others are added; None where they are the first
 PIECES = 8  # in which a matrix is rounded, as each needs a copy in float64
-LANES = 8  # squares are added in so many lanes in turn; at the end halves of the lanes are added
+LANES = 8  # squares are added in this many interleaved partial sums, as in SIMD; these are then added pairwise
 
 
 def resolution(exponent: int) -> float:
@@ -54,7 +54,11 @@ def add_all(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[
 
 
 def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int], row: int = 0) -> torch.Tensor:
-    """Do the work of `add_all` with plain torch operations, for devices without Triton's kernels."""
+    """Quantize tensors to fixed point, and write them plus the earlier sums `before` to `sums`.
+
+    Returns each tensor's largest magnitude. This is the plain torch version of `add_all`, for devices without Triton's
+    kernels. Integer sums don't depend on the order of additions, which makes gradients reproducible.
+    """
     largest = list[torch.Tensor]()
     for tensor, earlier_sum, target, exponent in zip(values, before, sums, exponents, strict=True):
         if tensor.ndim == 1:
@@ -80,7 +84,10 @@ def add_stacks(
 def _add_stacks(
     stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
 ) -> torch.Tensor:
-    """Do the work of `add_stacks` with plain torch operations, for devices without Triton's kernels."""
+    """Accumulate the weighted rows of each matrix into a fixed-point sum; return each matrix's largest magnitude.
+
+    This is the plain torch version of `add_stacks`, for devices without Triton's kernels.
+    """
     largest = list[torch.Tensor]()
     for stack, earlier_sum, target, exponent in zip(stacks, before, sums, exponents, strict=True):
         # The first row is added to the earlier sum, and each further one to the result so far.
@@ -154,7 +161,11 @@ def _tensor_at(address: int, width: int, size: int) -> torch.Tensor:
 
 
 def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Sequence[float]) -> None:
-    """Apply one AdamW update as `loops.adamw` does, with `factors` in its order. No digests are computed."""
+    """Apply one AdamW update with plain torch operations, bitwise identical to the C kernel `loops.adamw`.
+
+    `before` contains the weights, both moments and the gradient, and `after` receives their new values. `stretches`
+    lists the (start, stop) ranges to update, and `factors` the hyperparameters.
+    """
     # as tensors: some devices divide by a number by multiplying with its reciprocal
     on_host = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
     on_device = on_host.to(before[0].device, non_blocking=True)
@@ -202,7 +213,10 @@ def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
 
 
 def _weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
-    """Do the work of `weigh` with plain torch operations, for devices without Triton's kernels."""
+    """Return a 64-bit checksum of each tensor: the sum of its words, each times a weight for its position.
+
+    This is the plain torch version of `weigh`, for devices without Triton's kernels.
+    """
     sums = list[torch.Tensor]()
     for tensor, (first, size, position), blocks in zip(values, weighing.spans, weighing.blocks, strict=True):
         elements = tensor.detach().as_strided((tensor.numel(),), (1,)).view(weighing.dtype)[first : first + size]

@@ -27,7 +27,7 @@ Rows = Sequence[tuple[int, ...]] | np.ndarray
 
 @lru_cache(maxsize=256)
 def _owners(counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
-    """Return for each program the index of its tensor and its own number there, as (programs, 2) int32."""
+    """Map each Triton program to the tensor it works on and its index within that tensor, as (programs, 2) int32."""
     owners = np.repeat(np.arange(len(counts)), counts)
     return torch.from_numpy(np.stack([owners, np.concatenate(list(map(np.arange, counts)))], 1).astype(np.int32)).to(
         device
@@ -215,7 +215,7 @@ _prepared = WeakKeyDictionary[Weighing, tuple[np.ndarray, tuple[int, ...]]]()
 
 
 def _prepare(weighing: Weighing) -> tuple[np.ndarray, tuple[int, ...]]:
-    """Return what a launch of the digest kernel needs for a weighing: its table, and each tensor's number of programs.
+    """Return the checksum kernel's table of arguments for a layout of tensors, and each tensor's number of programs.
 
     The result is cached for all steps, so the table has offsets, to which `weigh` adds the tensors' addresses.
     """
@@ -230,7 +230,7 @@ def _prepare(weighing: Weighing) -> tuple[np.ndarray, tuple[int, ...]]:
 
 
 def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
-    """Compute the digest sums of `in_torch.weigh` in one launch."""
+    """Return a 64-bit checksum of each tensor in one launch: the sum of its words times position-dependent weights."""
     totals = torch.zeros(len(values), dtype=torch.int64, device=weighing.table.device)
     rows, counts = _prepare(weighing)
     rows = rows.copy()

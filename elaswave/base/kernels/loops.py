@@ -146,7 +146,10 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
 
 
 def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch.Tensor) -> int:
-    """Compute the digest sum of `weigh` in C, over the `num_bytes` of memory at the address `first`."""
+    """Compute a checksum in C: the sum of the 64-bit words at the address `first`, each times one of the `weights`.
+
+    `pieces` selects the byte ranges among the `num_bytes` there; see `weigh`.
+    """
     compiled = load(LOOPS)
     total = ctypes.c_uint64()
     assert compiled is not None
@@ -158,7 +161,11 @@ def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch
 
 
 def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> int:
-    """Compute the digest sum of `weigh` with numpy, where the C library is missing; `values` are bytes."""
+    """Compute the digest sum of `weigh` with numpy, where the C library is missing; `values` are bytes.
+
+    The sum is that of the 64-bit words times their `weights`. Each row of `pieces` has a factor, a byte offset into the
+    weights, and the start and stop of a range of `values`.
+    """
     total = 0
     for factor, word_offset, first, last in pieces.tolist():
         if not (0 <= first <= last <= len(values) and 0 <= word_offset <= weights.nbytes - (last - first)):

@@ -85,6 +85,8 @@ class GoingBack:
     def note_start(self, digest: int | None) -> None:
         """Record the digest of the initial state, or, after a rollback to step 0, compare it with the recorded one.
 
+        `search` is set while steps are repeated to look for silent data corruption.
+
         `digest` is None if a restart of the script would not reproduce that state.
         """
         if self.search is None and digest is not None:
@@ -94,6 +96,8 @@ class GoingBack:
 
     def older_checkpoint(self, search: Search, distance: int = 0) -> str:
         """Return the path of an intact checkpoint for the next rollback, or `START`; empty if there is none.
+
+        The rollback repeats steps that a faulty worker may have corrupted. `START` stands for the run's beginning.
 
         `distance` is how many steps it should go back; see `Search.next_origin`. Only one worker calls this.
         """

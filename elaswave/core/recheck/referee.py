@@ -189,7 +189,7 @@ class Referee:
         return is_wanted and not self.docket.is_stopped
 
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
-        """Return which batches are computed again in a step.
+        """Return which batches are computed a second time in a step, to detect silent data corruption.
 
         A single worker checks itself only on request, as its script may carry state from batch to batch.
         """
@@ -201,7 +201,7 @@ class Referee:
         return schedule.checks_of(seed, step, num_batches, num_workers, share, is_forced=is_forced)
 
     def begin_training(self, digest_state: Callable[[], int] | None) -> None:
-        """Set up the checks on a worker that has the state from the start, as others may.
+        """Set up the checks for silent data corruption on a worker that has the training state from the start.
 
         `digest_state` returns the digest of that state; it is None if fewer workers couldn't recreate the state.
         """
@@ -216,7 +216,7 @@ class Referee:
         self.docket = self.docket.forcing(self._member.step + 1)
 
     def note_newcomers(self, worker_ids: Iterable[str], step: int) -> None:
-        """Schedule a check of these new workers in `step`."""
+        """Schedule that the gradients of these new workers are checked against those of older ones in `step`."""
         waiting = {worker_id: due for worker_id, due in self.docket.newcomers.items() if due > self._member.step}
         self.docket = replace(self.docket, newcomers=waiting | dict.fromkeys(worker_ids, step))
 
@@ -239,7 +239,7 @@ class Referee:
         return [self.rulings_so_far(), self.going_back.digests.as_json()]
 
     def join(self, state: Sequence[Any], *, is_late: bool) -> None:
-        """Adopt the `state` of the checks from another worker, once this worker has got the training state.
+        """Adopt the `state` of the corruption checks from another worker, once this worker has got the training state.
 
         `is_late` says that the others have trained without this worker.
         """
@@ -387,7 +387,11 @@ class Referee:
         return replace(ruling, search=search, checkpoint=checkpoint)
 
     def _describe(self, workers: Workers, finding: Finding) -> Ruling:
-        """Return what follows from a wrong result, with the user's message, but without a rollback. Collective."""
+        """Return what follows from a wrong result, with the user's message, but without a rollback. Collective.
+
+        `finding` says which workers have computed a wrong result, and why. A second faulty processor soon after the
+        first ends the job, as software is then the likelier cause.
+        """
         verdict = finding.verdict
         rows = workers.gather("has found a wrong result", asdict(self._own_profile()))
         others = {worker_id: WorkerProfile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
@@ -410,6 +414,8 @@ class Referee:
 
     def rule_on_weights(self, workers: Workers, digest: int) -> Ruling | None:
         """Record the digest of the weights after the last step; in a rollback, compare it with the earlier one.
+
+        A rollback repeats the steps that a faulty worker may have corrupted; `search` is its state.
 
         Returns a ruling once a repeated step differs, or all are repeated: to end the search, or go back further.
         """
@@ -438,6 +444,7 @@ class Referee:
         return workers.gather("looks for an older checkpoint", own_choice)[workers.ids.index(speaker)]
 
     def _own_profile(self) -> WorkerProfile:
+        """Describe this worker for messages about corrupted results: rank, host, device, and when it has joined."""
         member = self._member
         return WorkerProfile(
             rank=member.rank,
@@ -482,7 +489,10 @@ class Referee:
             self.going_back.leave(removes_newer=speaks)
 
     def _wait_for_all(self, workers: Workers, ruling: Ruling) -> None:
-        """Wait until all workers have enforced the ruling and written their checkpoints, so that none leaves before."""
+        """Wait until all workers have acted on a corrupted result (`ruling`) and finished their checkpoint writes.
+
+        No worker may exit before that.
+        """
         member = self._member
         member.engine.wait_saved(member.checkpoints.stop_estimate.timeout_s / 2)
         if member.entered_epoch == ruling.epoch:  # otherwise a failure has ended the wait of the others
@@ -490,7 +500,7 @@ class Referee:
                 workers.group.barrier()
 
     def _record(self, ruling: Ruling) -> None:
-        """Write the event about the wrong result that a ruling is on, if any; tell the user unless the job ends."""
+        """Write an event about the corrupted result in `ruling`, if there is one; tell the user unless the job ends."""
         finding = ruling.finding
         if finding is None or ruling.suspect is None:
             return
@@ -513,7 +523,7 @@ class Referee:
 
 
 def _docket_after(docket: Docket, finding: Finding) -> Docket:
-    """Return the state of the checks after a finding.
+    """Return the state of the checks for silent data corruption (the docket), updated for a detected mismatch.
 
     A transient mismatch counts as a strike against its suspect. Suspects that leave lose their strikes, and any other
     cause stops the checks.

@@ -53,6 +53,8 @@ def drawn_batch(seed: int, step: int, num_batches: int) -> int:
 def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: float, *, is_forced: bool) -> Checks:
     """Draw the batch that each worker recomputes in a step; `NO_CHECKS` if the step isn't checked.
 
+    This redundant computation detects silent data corruption. Batch `b` belongs to worker `b % num_workers`.
+
     Every pair of workers comes up sooner or later; only a worker that computes all batches checks itself.
 
     In a step that `is_forced` each worker checks the next one. So an old worker checks some new one in any case.

@@ -125,9 +125,9 @@ def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[
 
 
 def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
-    """Return the testimony that all others are judged against.
+    """Return the worker's results (a testimony) that serve as the reference for a batch with mismatching gradients.
 
-    It is that of the oldest worker among those that repeat the most common result.
+    They are those of the oldest worker among those that reproducibly get the most common result.
     """
     steady = [testimony for testimony in testimonies if testimony.is_steady] or testimonies
     votes = Counter(testimony.repeated[0] for testimony in steady)
@@ -143,9 +143,9 @@ def speaker_of(team: Sequence[Testimony]) -> Testimony:
 
 
 def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> Verdict:
-    """Add a suspect's teammates to the verdict if no operation tells which of them is at fault.
+    """Add a suspect's teammates to the verdict if no recorded operation tells which of them is at fault.
 
-    Users must then test them all.
+    A team is the workers that compute one batch together. Users must then test them all.
     """
     if verdict.cause not in (Cause.ONCE, Cause.UNDECIDED):
         return verdict
@@ -157,7 +157,9 @@ def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> 
 
 
 def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
-    """Return the cause of a mismatch and the suspects; None if all agree, as the deviating worker has failed since.
+    """Diagnose why workers got different gradients for one batch; return the cause and the suspected workers.
+
+    The result is None if all agree now, as the deviating worker has failed since.
 
     `testimonies` has each worker's results from repeating the batch, `strikes` its earlier transient mismatches.
     """
@@ -189,6 +191,8 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
 def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony]) -> Verdict:
     """Return the verdict for workers whose scripts ran different operations: new workers, or the script itself.
 
+    `testimonies` are all workers' results for one batch, and `dissenters` those that differ from the majority.
+
     The oldest workers have the script's true state, however few they are.
     """
     seniority = min(testimony.seniority for testimony in testimonies)
@@ -201,7 +205,11 @@ def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testim
 
 
 def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony], strikes: Strikes) -> Verdict:
-    """Return the verdict for workers on which some operation has given other results for the same arguments."""
+    """Return the verdict for workers on which some operation has given other results for the same arguments.
+
+    `testimonies` are all workers' results, and `dissenters` those that differ from the majority. `strikes` lists each
+    worker's earlier transient mismatches.
+    """
     suspects = _ids(dissenters)
     if strikes.keys() - set(suspects):  # other workers had mismatches, too, so the hardware isn't to blame
         return Verdict(Cause.KERNEL, suspects)
@@ -215,9 +223,10 @@ def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Tes
 
 
 def judge_unproved(suspects: Collection[str], strikes: Strikes, num_workers: int) -> Verdict:
-    """Return the verdict on a transient mismatch.
+    """Return the likely cause of a mismatch of results that didn't recur when the batch was repeated.
 
-    A processor is blamed if such mismatches keep hitting one worker, and never another.
+    `strikes` lists each worker's earlier such mismatches. A processor is blamed if they keep hitting one worker, and
+    never another.
     """
     if len({*suspects, *strikes}) > 1:
         return Verdict(Cause.KERNEL, tuple(suspects))

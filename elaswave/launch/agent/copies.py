@@ -31,7 +31,10 @@ class CopyListener:
         self._connections: dict[int, socket.socket] = {}  # by the pid of the spare that has connected
 
     def _accept(self) -> None:
-        """Accept the connections that wait, but only those of this agent's children."""
+        """Accept the connections that wait, but only those of this agent's children.
+
+        They come from spares that will fork the next spare when they get a rank.
+        """
         while is_readable(self._listener.fileno(), 0.0):
             connection, _ = self._listener.accept()
             pid, user, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -42,10 +45,10 @@ class CopyListener:
                 connection.close()
 
     def pending(self, spare_pids: Collection[int]) -> list[socket.socket]:
-        """Return the connections over which a copy is still to be adopted as the next spare.
+        """Return the connections of former spares whose forks are still to be adopted as the next spares.
 
-        An understudy is a spare that forks such a copy of itself when it gets a rank. Those in `spare_pids` have no
-        rank yet, and don't count.
+        A spare forks such a copy of itself when it gets a rank. Those in `spare_pids` have no rank yet, and don't
+        count.
         """
         self._accept()
         for pid, connection in [*self._connections.items()]:

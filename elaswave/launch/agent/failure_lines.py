@@ -66,7 +66,7 @@ class FailureLines:
             yield from self._measure(failure, self._view, is_last_call=True)
 
     def _note_change(self, before: View, view: View, node_id: str, now_t: float) -> Iterator[str]:
-        """Note the failures between two views, and yield a line for each that was on another node.
+        """Note the workers that have failed between two memberships, and yield a log line for each on another node.
 
         Only the node of the lowest surviving rank does so.
         """

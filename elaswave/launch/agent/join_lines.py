@@ -8,9 +8,10 @@ from elaswave.base.topology import View, absent_from
 
 
 def without_stateless(before: View | None, view: View, holder_ids: Collection[str]) -> View:
-    """Return a view without the members that are new since `before` and lack the state; itself if there are none.
+    """Return a membership (view) without the workers that are new since `before` and lack the training state.
 
-    A view has a newcomer from its admission on, but it trains only from a later step, or after a replay.
+    A new worker is a member from its admission on, but trains only from a later step, or after a replay. `holder_ids`
+    are the workers that have the state.
     """
     joined_ids = {*(before or view).worker_ids(), *holder_ids}
     members = tuple(member for member in view.members if member.worker_id in joined_ids)

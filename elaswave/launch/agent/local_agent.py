@@ -89,7 +89,10 @@ class ElasticAgent(LocalElasticAgent):
                 self._remove_file_history()
 
     def _remove_file_history(self) -> None:
-        """Remove the job's file history from the run folder, unless the job goes on without this node."""
+        """Remove the job's file history from the run folder, unless the job goes on without this node.
+
+        The history has earlier versions of the script's files, for replacement workers that repeat its setup.
+        """
         folder = current_run_folder()
         if folder is None or not isinstance(self._pcontext, PerRankContext):
             return
@@ -209,7 +212,7 @@ class ElasticAgent(LocalElasticAgent):
         self._shown_view = view
 
     def _check_other_notices(self) -> None:
-        """Begin to leave the job if the cloud or another node has given notice.
+        """Begin to leave the job if the cloud has announced a preemption, or another node has been told to stop.
 
         Such a notice acts like SIGTERM, but a real SIGTERM that follows doesn't count as a second signal.
         """
@@ -222,16 +225,16 @@ class ElasticAgent(LocalElasticAgent):
         self._handler.is_leaving |= bool(self._why_leaving)
 
     def _exit_barrier(self) -> None:
-        """Wait until the view has no members, after this node's workers have ended."""
+        """Wait until the job's other workers have ended, after those of this node have."""
         if not isinstance(self._pcontext, PerRankContext):
             super()._exit_barrier()
         else:
             self._handler.wait_for_others(Deadline(self._exit_barrier_timeout))
 
     def _check_membership(self, context: PerRankContext) -> None:
-        """Rejoin as a new node with new workers if this node was fenced; raise any other error of the service.
+        """Handle an error of the control plane: rejoin with new workers if this node was evicted, or else raise it.
 
-        A script that falls back to running as under torchrun begins again instead.
+        If the job has failed in its first steps, the script may instead start again as under plain torchrun.
         """
         service = self._handler.node()
         error = service.error

@@ -102,9 +102,9 @@ class LocalWorkers:
         return None
 
     def fall_back_on_probation(self) -> bool:
-        """Start the script again as under torchrun if the job has failed on probation; return whether it does.
+        """Start the script again as under plain torchrun if the job has failed in its first steps; return whether so.
 
-        Probation is the first two steps of a script that has not asked to be elastic: a failure there may be
+        These two steps are the probation of a script that has not asked to be elastic: a failure there may be
         elaswave's.
         """
         # A script that catches an error and exits leaves its loop first, which finishes the job.
@@ -112,7 +112,7 @@ class LocalWorkers:
         return not has_succeeded and self.rounds.fall_back_on_probation()
 
     def _check_successor(self) -> None:
-        """Tell the job to stop waiting for a successor of the main worker if this node will not start one.
+        """Tell the job to stop waiting for the main worker's replacement if this node will not start one.
 
         A successor is a new process that runs the script's setup as the main worker.
         """
@@ -131,6 +131,7 @@ class LocalWorkers:
         return self._program.script.joins_job or are_all_elastic
 
     def _show_wait_notice(self) -> None:
+        """Print a line if the job waits for workers or has resumed, unless this node is starting the missing ones."""
         service = self.ranks.service
         view = service.view
         if view and view.paused and {rank.process.worker_id for rank in self.ranks.active} - {*view.worker_ids()}:
@@ -173,7 +174,7 @@ class LocalWorkers:
                 self._handle_exit(rank, exit_code)
 
     def _begin_again(self, rank: Rank) -> None:
-        """Schedule a new process for a rank whose worker has ended to begin again with the seed of the others.
+        """Schedule a new process for a rank whose worker has exited to restart with the others' random seed.
 
         That is no failure. The spares are ended, as they lack that seed, too.
         """
@@ -258,7 +259,7 @@ class LocalWorkers:
         self._check_rank(rank)
 
     def _give_up_successor(self, rank: Rank, report: ExitReport) -> None:
-        """Warn that the main worker's successor can't join, and start an ordinary worker in its place.
+        """Warn that the main worker's replacement (successor) can't join, and start an ordinary worker in its place.
 
         That keeps the rank for the restart of all workers that follows. The cause need not lie in the script.
         """

@@ -45,7 +45,8 @@ ERROR_FILE = "first-error.txt"  # in the run folder
 def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -> ExitReport | None:
     """Return the error of a job's first failed worker if a run without elaswave might succeed and lose nothing.
 
-    Otherwise return None. `resume` is the launcher's value of `checkpoint.resume`.
+    Otherwise return None. A fallback to plain torchrun loses nothing only in the job's first steps, and only if it has
+    not resumed from a checkpoint. `resume` is the launcher's value of `checkpoint.resume`.
     """
     if report is None:
         was_ended = -exit_code in EXTERNAL_SIGNALS or exit_code in (EXIT_FENCED, EXIT_ORPHAN)
@@ -83,7 +84,7 @@ class Probation:
         self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
 
     def _is_running(self) -> bool:
-        """Return whether the job is still on probation: no worker, here or on another node, has ended it."""
+        """Return whether the job is in its first steps (probation), where a failure falls back to torchrun."""
         self._end_if_trained()
         if self._is_over or self._folder is None:
             return False
@@ -110,12 +111,12 @@ class Probation:
             self._first_failure = suspicious_failure(1, ExitReport(error=error), checkpoint_setting("resume"))
 
     def concerns_workers(self) -> bool:
-        """Return whether the job is on probation, and this node's script has become elastic without asking."""
+        """Return whether the job is in its first steps, and elaswave has made this node's script elastic unasked."""
         is_any_elastic = any(rank.process.marks.has_become_elastic for rank in self._ranks)
         return (self._first_failure is not None or is_any_elastic) and self._is_running()
 
     def fail(self) -> tuple[ExitReport, Path] | None:
-        """Save the first error of a job that fails on probation, and return it with its file; otherwise None.
+        """Return the first error of a job that has failed in its first steps, and the file it is saved to; else None.
 
         Call this when the job is about to end with an error.
         """

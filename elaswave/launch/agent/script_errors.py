@@ -1,6 +1,6 @@
 """Errors of a script that the job outlives, but that must not end as a success.
 
-A worker that fails is replaced, and the others compute its batches. Nobody repeats what it does behind the last step,
+A worker that fails is replaced, and the others compute its batches. Nobody repeats what it does after the last step,
 such as saving the model. A task of the main worker in which the next one fails, too, is left undone. And a job of which
 only one worker can start is not the job that was asked for.
 

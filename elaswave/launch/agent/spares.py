@@ -76,9 +76,9 @@ class Spares:
             self._start_if_room()
 
     def take_over(self, rank: Rank) -> bool:
-        """Give a rank the spare that the service has activated for it, or activates now.
+        """Let a hot spare take over a rank whose process has ended; return False if no spare is ready.
 
-        Return whether there is such a spare.
+        The node's service chooses the spare, and may have activated it already.
         """
         activated = self._ranks.service.spare_pid_for(rank.local_rank) if self._spares else None
         if activated is None:
@@ -103,6 +103,8 @@ class Spares:
 
     def note_failure(self, report: ExitReport | None) -> None:
         """Change how later spares start after a failure that may come from running in a fork, or without a GPU.
+
+        `report` is the failed process's. A replay is a spare's repetition of the steps that the others have done.
 
         After an error in a replay, forks of spares are not adopted any more. After an error without a GPU, standbys
         wait for their rank at the framework's import.

@@ -423,10 +423,10 @@ def run(words: Sequence[str]) -> None:
 
 
 def _prepare_config(words: Sequence[str], *, needs_sandbox: bool) -> None:
-    """Prepare this process to train a config.
+    """Prepare this worker to run the built-in trainer on a config.
 
-    A worker that comes late hides its output. It enters the write sandbox only if the config names code of the user's:
-    what ElasWave itself does at the start, any number of workers may do at any time.
+    A spare or a replacement hides its output. It enters the write sandbox, which redirects its writes to files, only if
+    the config names code of the user's: what ElasWave itself does at the start is safe to repeat.
     """
     if needs_sandbox:
         from elaswave.launch.write_sandbox.entry import sandbox_if_late

@@ -138,6 +138,8 @@ def _saves_state(record: ResumeRecord) -> bool:
 def begun(record: ResumeRecord, verdict: Verdict, beginning: Saved) -> ResumeRecord:
     """Return the record updated for a script that has begun to train, at the step and weights of `beginning`.
 
+    `verdict` says whether the script has resumed from a checkpoint or started over.
+
     Checkpoints of later steps are dropped: they belong to a training that was given up.
     """
     if verdict is Verdict.RESUMED and record.unconfirmed is not None and record.unconfirmed.step == beginning.step:
@@ -153,7 +155,7 @@ def begun(record: ResumeRecord, verdict: Verdict, beginning: Saved) -> ResumeRec
 
 
 def confirmed(record: ResumeRecord) -> ResumeRecord:
-    """Return the record after the save that had begun has ended, which makes that save a checkpoint.
+    """Return the record of a script's checkpoints, with its pending save (`unconfirmed`) now counted as complete.
 
     A save of weights alone doesn't count if the script's checkpoints have the optimizer's state.
     """

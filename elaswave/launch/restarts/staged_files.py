@@ -101,7 +101,7 @@ class StagedFile:
     def clean_up(self) -> None:
         """Complete a replacement that has begun, and remove the folder; also for a writer that was killed."""
         inode = self.folder / INODE
-        # `publish` has linked the old inode here if it must stay: fill it with the new content, and put it back.
+        # `publish` has linked the old inode here if it must stay: fill it with the new content, and restore its name.
         if inode.exists() and self.target.exists() and not inode.samefile(self.target):
             shutil.copyfile(self.target, inode)
             flush_to_disk(inode)

@@ -17,7 +17,7 @@ POLL_S = 0.005
 
 
 def close_gate(run_folder: Path, step: int, name: str) -> Path:
-    """Create a gate at which a script waits before `step`, and return its path; removing the file opens the gate."""
+    """Create a file that makes the script wait before `step` for an injected fault; removing the file releases it."""
     gate = run_folder / FOLDER / f"{step}-{name}"
     with contextlib.suppress(OSError):
         gate.parent.mkdir(parents=True, exist_ok=True)

@@ -30,7 +30,7 @@ def enter_sandbox_and_trial(words: Sequence[str]) -> None:
 def make_elastic_if_unedited(
     board_path: str, *, uses_elaswave: bool, uses_framework: bool, creates_group: bool
 ) -> None:
-    """Install the hooks that make an unedited script elastic, or that watch one which keeps its processes.
+    """Install the hooks that make an unmodified script elastic, or else watch it for restarts as under torchrun.
 
     The arguments are what the agent has told about the script; see `ScriptFacts`.
     """

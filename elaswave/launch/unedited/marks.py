@@ -34,7 +34,10 @@ class Mark(StrEnum):
 
 
 def create() -> None:
-    """Note that this worker's script doesn't import elaswave, and tell the agent that it isn't elastic so far."""
+    """Note that this worker's script doesn't import elaswave, and tell the agent that it isn't elastic so far.
+
+    The agent then restarts all processes after a failure, unless the script later uses an elastic class.
+    """
     this_worker.is_unedited = True
     caught_refusals.watch()
     if mailbox.post(Topic.MARK, Mark.PLAIN):

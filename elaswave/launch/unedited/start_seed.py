@@ -121,7 +121,10 @@ def follow(saved: Mapping[str, Any]) -> None:
 
 
 def _begin_again(seed: int, why: str) -> None:
-    """Publish the common seed and exit, to be started again; return if the next process would not find the seed."""
+    """Publish the random seed that all workers must use, and exit so that the agent restarts this worker with it.
+
+    This returns instead if the next process would not find the seed.
+    """
     folder = arrival.first_folder()
     if folder is None:
         return

@@ -34,7 +34,7 @@ def watch() -> None:
 
 
 def _note(error: errors.ElasWaveError) -> None:
-    """Keep a refusal as it is raised, so that `_report` can tell at exit if the script has caught it."""
+    """Keep an error by which elaswave refuses the script, so that `_report` can tell at exit if it was caught."""
     _noted.append(Refusal(error, this_worker.steps_trained))
     atexit.unregister(_report)
     atexit.register(_report)  # again, to run before the handler that would end the job as a success
@@ -47,7 +47,9 @@ def is_caught_by_script(error: BaseException) -> bool:
 
 
 def _report() -> None:
-    """Report at exit a refusal that the script has caught, so that the job doesn't end as a success.
+    """Report at exit that elaswave has refused the script, if the script has caught that error and hidden it.
+
+    The job must not end as a success then.
 
     The worker ends as if nobody had caught the error. If its training has gone on or is safely over, it only warns.
     """

@@ -41,7 +41,7 @@ def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
     os.set_blocking(descriptor, False)
     previous = signal.set_wakeup_fd(descriptor, warn_on_full_buffer=False)  # written at once, even if Python is busy
     if previous >= 0:
-        signal.set_wakeup_fd(previous)  # the script's event loop needs its own descriptor, so put it back
+        signal.set_wakeup_fd(previous)  # the script's event loop needs its own descriptor, so restore it
     _register_fork_handler()
     _worker_log = SignalLog(f"/proc/{os.getpid()}/fd/{descriptor}", tuple(numbers))
 

@@ -144,9 +144,10 @@ def _reporting_hook(
 
 
 def _blamed_on_sums(error: BaseException) -> BaseException:
-    """Turn an unedited script's lack of device memory in its first steps into NotElastic; return other errors as is.
+    """Turn an unmodified script's out-of-memory error in its first steps into NotElastic; return other errors as is.
 
-    No check before the first step knows the activations, and the script may fit without the job's gradient sums.
+    The script then falls back to plain torchrun, where it may fit without elaswave's buffers for gradient sums. No
+    check before the first step knows the activations.
     """
     is_out_of_memory = isinstance(error, getattr(sys.modules.get("torch"), "OutOfMemoryError", ()))
     if not (is_out_of_memory and this_worker.is_unedited and this_worker.epoch >= 0 and this_worker.may_fall_back):

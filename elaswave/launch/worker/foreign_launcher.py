@@ -24,10 +24,10 @@ LAUNCHERS = (("torchrun",), ("-m", TORCHRUN_MODULE), ("-m", "torch.distributed.l
 
 
 def refuse_separate_copies(*, allows_children: bool = True) -> None:
-    """Raise ConfigError, with the right command, if this is one of several processes that have no job in common.
+    """Raise ConfigError, with the right command, if a launcher has started several processes without our backend.
 
-    A worker's child process inherits `WORLD_SIZE`, but may train alone. Frameworks don't allow that, as they would wait
-    for a process group of this size.
+    Each would train a copy of its own. A worker's child process inherits `WORLD_SIZE`, but may train alone. Frameworks
+    don't allow that, as they would wait for a process group of this size.
     """
     size = os.environ.get("WORLD_SIZE", "")
     is_child = RUN_ID in os.environ and os.environ[RUN_ID] == os.environ.get(TORCHRUN_ID)

@@ -87,7 +87,7 @@ class Gate:
         return gpu_claim.candidates[:1] if gpu_claim.is_exclusive else gpu_claim.candidates
 
     def _initialize(self) -> None:
-        """Let the worker claim its GPU, put torch's own functions back, and initialize CUDA; replaces `_cuda_init`."""
+        """Let the worker claim its GPU, restore torch's own functions, and initialize CUDA; replaces `_cuda_init`."""
         gpu_claim.before_first_use()
         self._is_open = True
         for module, name in self._places:
@@ -123,7 +123,7 @@ class Gate:
 
 
 def install_with_torch() -> None:
-    """Make torch put off the start of CUDA's driver until the GPU is used, as soon as torch is imported.
+    """Make torch defer the start of CUDA's driver until the GPU is used, as soon as torch is imported.
 
     Call this before the script's first line.
     """
@@ -151,7 +151,7 @@ def _wait_for_rank() -> None:
 
 @cache
 def install() -> bool:
-    """Make torch put off the start of CUDA's driver; return False if this process must choose its GPU by index.
+    """Make torch defer the start of CUDA's driver; return False if this process must choose its GPU by index.
 
     That is so if the agent knows no GPU, or if torch doesn't fit.
     """

@@ -114,7 +114,7 @@ class NodeClientCore:
                 self.stop_error = msg.ERRORS[turn](reason)
 
     def _on_new_view(self, view: View) -> None:
-        """Take a view and this worker's rank in it, and call `on_view`, unless a view as new is known already."""
+        """Store a new membership (view) and this worker's rank in it, and call `on_view`; ignore an outdated one."""
         if self.view is not None and view.epoch <= self.view.epoch:
             return
         rank = view.rank_of(self.worker_id)
@@ -191,7 +191,11 @@ class NodeClient(NodeClientCore):
         self._send_hello(deadline)
 
     def _send_hello(self, deadline: Deadline) -> None:
-        """Authenticate, introduce this worker to its node with the life mutex's descriptor, and await the welcome."""
+        """Authenticate, introduce this worker to its node's agent, and wait for the welcome.
+
+        The hello passes the descriptor of the life mutex, a robust mutex by which the agent detects this process's
+        death.
+        """
         stacks.enable()
         raise_open_files_limit()
         while not self._stream.channel.ready:
@@ -250,7 +254,7 @@ class NodeClient(NodeClientCore):
         deadline: Deadline,
         resumes: bool = False,
     ) -> View:
-        """Offer this worker as a member; returns the first view that contains it. A spare waits without a deadline.
+        """Join the job, and return the first membership (view) with this worker. A spare waits without a deadline.
 
         `address`, by which other workers reach this one, has at most 4096 characters as JSON. Raises RefusedError when
         configuration or versions differ from the job's, Dismissed when the job is finished, LaunchError when it has
@@ -473,6 +477,7 @@ def _open_connection(secret: bytes | None) -> tuple[Stream, LifeMutex, str]:
 
 
 def _dial(path: str) -> socket.socket:
+    """Connect to the Unix socket of the node's agent; a leading `@` names an abstract socket."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.connect("\0" + path[1:] if path.startswith("@") else path)

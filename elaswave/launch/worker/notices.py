@@ -124,7 +124,7 @@ def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
             os.kill(os.getpid(), number)
         if is_first:
             leave(number)
-        if number == signal.SIGINT and this_worker.has_finished:  # behind its training, a script has no step to finish
+        if number == signal.SIGINT and this_worker.has_finished:  # after its training, a script has no step to finish
             raise KeyboardInterrupt
 
     def release() -> None:

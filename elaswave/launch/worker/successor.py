@@ -89,9 +89,10 @@ def has_main_setup() -> bool:
 
 
 def begin_setup(training_index: int) -> None:
-    """Note that the setup of a training begins, the first or a later one.
+    """Note that the script's setup begins: its code before the first batch of the training with this index.
 
-    A successor gets the variables with which its trackers continue the known runs.
+    A replacement of the main worker (a successor) gets the variables with which experiment trackers, such as W&B,
+    continue the earlier runs.
     """
     setup.is_running = True
     if is_successor():
@@ -174,7 +175,7 @@ def on_connected(tell_node: Callable[[], None]) -> None:
 
 
 def note_tracker_runs(training_index: int, variables: Mapping[str, str]) -> None:
-    """Keep the variables with which a successor of this main worker continues a training's runs in trackers.
+    """Keep the variables with which a replacement of this main worker continues its runs in W&B or MLflow.
 
     If this worker has asked for a successor already, its launcher gets them, too.
     """
@@ -199,7 +200,7 @@ def folder_in(run_folder: Path) -> Path:
 
 
 def variables_after(worker_mailbox: Mailbox, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that make the process after an ended worker the main worker's successor; else none.
+    """Return the variables that make an ended worker's next process the main worker (its successor); else none.
 
     It is one if that worker has asked for it in its mailbox, or was a successor with attempts left. `variables` are
     those that the worker was given.

@@ -132,7 +132,7 @@ class _OpenStandIn:
         return any("POSIX" in Path(f"/proc/self/fdinfo/{descriptor}").read_text() for descriptor in self.descriptors)
 
     def fits_real_file(self) -> bool:
-        """Return whether a writer can go on in the real file, after it has written to the sandbox's stand-in for it.
+        """Return whether a writer can go on in the real file, after it has written to the sandbox's copy (stand-in).
 
         All that it remembers of the stand-in, such as an index, must hold for the real file.
         """
@@ -147,7 +147,7 @@ class _OpenStandIn:
         return filecmp.cmp(self.content, self.path, shallow=False)
 
     def move_to(self, path: Path) -> None:
-        """Point all descriptors and memory mappings of this stand-in to the file at `path`, at the same positions."""
+        """Point all descriptors and memory mappings of this sandboxed file to `path`, at the same positions."""
         for descriptor in self.descriptors:
             reopen(descriptor, path, os.lseek(descriptor, 0, os.SEEK_CUR))
         for mapping in self.mappings:
@@ -244,7 +244,7 @@ def _new_name(path: Path, renamed: dict[Path, Path]) -> Path:
 def move_to_ends() -> None:
     """Seek to the end of the open logs, as this worker becomes the main one.
 
-    In logs that all workers have opened, it then writes behind the lines of the failed main worker.
+    In logs that all workers have opened, it then writes after the lines of the failed main worker.
     """
 
     def is_at_end(descriptor: int, _: str) -> bool:

@@ -24,10 +24,13 @@ _arrived_pid = 0  # the process that has called `sandbox_if_late`
 
 
 def sandbox_if_late() -> None:
-    """Put this process into the write sandbox if it comes late, and turn the file history on.
+    """Redirect this process's file writes into the write sandbox if it is a spare or a replacement.
 
-    Call this before the script's first line. A script that keeps its own processes gets neither: it starts anew, as a
-    whole.
+    Such a process repeats code that other workers have run, and must not overwrite their files. Every worker also
+    begins to record which files the training changes.
+
+    Call this before the script's first line. A script that isn't elastic gets neither: all its processes restart
+    together.
     """
     global _arrived_pid
     _arrived_pid = os.getpid()

@@ -146,7 +146,10 @@ class SandboxFolder:
 
     @classmethod
     def after_exec(cls, inherited: str) -> Self | None:
-        """Return the inherited folder if this very process has made it before an exec; None if a parent has."""
+        """Return the inherited folder if this very process has made it before an exec; None if a parent has.
+
+        The folder is that of a write sandbox, and its name ends with its creator's pid.
+        """
         return cls(Path(inherited), None) if inherited.endswith(f"-{os.getpid()}") else None
 
     def _list_writable(self, job_paths: Sequence[str]) -> None:
@@ -165,7 +168,7 @@ class SandboxFolder:
         return str(link)
 
     def begin_replay(self, job_paths: Sequence[str], *, may_create: bool) -> None:
-        """Note when the replay begins, and set whether the process may still create real files."""
+        """Note when this sandboxed worker begins to replay earlier steps, and set if it may create real files."""
         with outside_of_sandbox():
             shutil.rmtree(self.path / "created", ignore_errors=True)
             if may_create:

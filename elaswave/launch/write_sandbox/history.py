@@ -166,7 +166,10 @@ class FileHistory:
             shutil.rmtree(self._folder / str(index), ignore_errors=True)
 
     def _apply(self) -> None:
-        """Pass the present state on to the compiled library, and by a variable to child programs."""
+        """Pass the file history's settings to the C library that intercepts file calls, and to child programs.
+
+        In the write sandbox, that library shows a new worker the files as they were before the training.
+        """
         if self._folder is None or (compiled := library.load(library.FILE_HISTORY)) is None:
             return
         sees_past = process.is_sandboxed() and self._has_past
@@ -196,7 +199,10 @@ def _recorded_paths(record: Path) -> Iterator[str]:
 
 
 def _publish(record: Path, filters: dict[str, bytes]) -> None:
-    """Store a setup's Bloom filters in these parts of a record, named by their digests to avoid duplicates."""
+    """Store the Bloom filters of the paths that a script's setup has read or found, in subfolders of `record`.
+
+    Each file is named by its digest, so that workers with equal filters write only one.
+    """
     for part, bits in filters.items():
         (record / part).mkdir(parents=True, exist_ok=True)
         write_file(record / part / hashlib.sha256(bits).hexdigest()[:16], partial(Path.write_bytes, data=bits))

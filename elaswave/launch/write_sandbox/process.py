@@ -71,7 +71,7 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
         job_paths: prefixes of the paths that elaswave itself writes.
         began_file: a file that must exist before anything is created, as the first workers may not expect another
             process to create files.
-        timeout_s: how long to wait for that file; after that, a new file gets a stand-in, too.
+        timeout_s: how long to wait for that file; after that, a new file is redirected into the sandbox, too.
     """
     global _is_sandboxed, _may_create_in_replay, _job_paths
     _is_sandboxed = True
@@ -109,7 +109,7 @@ def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
 
 
 def end() -> None:
-    """Leave the write sandbox, as this process takes part: open files become the real ones, and output is shown."""
+    """Leave the write sandbox, as this worker now trains: reopen redirected files as the real ones, and show output."""
     global _is_sandboxed
     if not _is_sandboxed:
         return

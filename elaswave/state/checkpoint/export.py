@@ -82,7 +82,10 @@ def write_parameter(
 
 
 def finish(unfinished: Path, common: CommonState) -> Path:
-    """Write the common state once every parameter is written, and name the checkpoint; one worker does this."""
+    """Complete a DeepSpeed universal checkpoint: write its model and optimizer files, and give it its final name.
+
+    One worker does this, once every parameter is written.
+    """
     info: dict[str, Any] = {"universal_checkpoint_version": 0.2}
     if any(name.startswith(TIED_PREFIX) for name in common.shapes):
         info["pipeline_replicated_parameter_patterns"] = [r"tied_modules\..*"]
@@ -153,7 +156,7 @@ def prune(written: Path, keep: int) -> None:
 
 
 def read_universal_into(folder: Path, pieces: Sequence[Piece]) -> None:
-    """Fill a shard, as `tensors.read_into` does; raises ConfigError as well."""
+    """Fill a shard's pieces from a DeepSpeed universal checkpoint; raise ConfigError if it is damaged or differs."""
     for piece in pieces:
         kind, name = _kind_and_name(piece.key)
         file = folder / "zero" / name / f"{kind}.pt"
@@ -244,7 +247,7 @@ def export_universal(folder: Path, target: Path) -> Manifest:
 
 
 def export(folder: Path, target: Path, state: Sequence[str] = ()) -> Manifest:
-    """Write the parameters of a complete checkpoint of layers, and kinds of optimizer state, like `NAME.importance`."""
+    """Write a pipeline checkpoint's parameters as safetensors, with the kinds of optimizer `state` as `NAME.KIND`."""
     manifest = read_manifest(folder)
     write_safetensors(target, read_parameters(folder, state), manifest)
     return manifest

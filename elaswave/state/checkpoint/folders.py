@@ -368,6 +368,7 @@ def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manife
 
 
 def _is_same_training(folder: Path, config: Config, differs: Callable[[Manifest], str]) -> bool:
+    """Return whether a checkpoint fits this config, and `differs` finds no sign that it is of another training."""
     try:
         manifest = read_manifest(folder)
         check_manifest(manifest, config, folder)

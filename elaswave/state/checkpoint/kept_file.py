@@ -102,7 +102,7 @@ def _read_whole_tensor(
 ) -> torch.Tensor:
     """Read a sharded tensor of a checkpoint as one unsharded tensor.
 
-    A tensor is stored in one numbered part for each tensor-parallel worker (partner). `firsts[number]` is the number of
+    A tensor is stored in one numbered part for each tensor-parallel worker. `firsts[number]` is the number of
     this tensor's first part.
     """
     from elaswave.state.checkpoint.tensors import pieces, read_into  # this import takes a second
@@ -118,7 +118,7 @@ def _read_whole_tensor(
 
 
 def weights_in(folder: Path) -> dict[str, torch.Tensor]:
-    """Return the weights and buffers of a checkpoint's kept modules, named as in their `state_dict()`.
+    """Return the weights and buffers of the modules in a training loop's checkpoint, named as in `state_dict()`.
 
     With several modules, each name begins with the module's number.
     """

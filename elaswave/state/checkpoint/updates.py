@@ -50,6 +50,7 @@ def creating(folder: Path, staging_parents: Sequence[Path]) -> Iterator[Path]:
 
 
 def _can_rename(source: Path, target: Path) -> bool:
+    """Return whether a folder can be moved from the folder `source` to the folder `target` by a rename."""
     with suppress(OSError):
         is_beside = source.stat().st_dev == target.stat().st_dev and storage.are_on_one_mount(source, target)
         return is_beside and storage.renames(source)

@@ -26,7 +26,9 @@ def publish(
     contents: Mapping[str, bytes] = NO_FILES,
     bring_up: Callable[[Path, Path], None] = remote.copy,
 ) -> bool:
-    """Complete the checkpoint that the attempt's folder `data` is in; it replaces an older one of this name.
+    """Complete a checkpoint in an object store: copy files up from the attempt's folder `data`, then add the manifest.
+
+    It replaces an older checkpoint of the same name.
 
     Return false if another worker was faster.
 

@@ -66,7 +66,7 @@ class Peers:
             self._service.announce(self.node_id, to_json(announcement))
 
     def nodes(self) -> Nodes:
-        """Return the announcements of the nodes in the newest view; none while this node is not in that view."""
+        """Return each node's announced restart state, by node id; empty while this node is no member of the job."""
         view = self._service.view
         if view is not None and view.member(self.node_id) is not None:
             if view is not self._read_view:

@@ -124,7 +124,7 @@ class RoundRunner:
         return self.has_peers or not self.keeps_processes
 
     def ends_round(self, rank: Rank) -> bool:
-        """Return whether the end of this rank's process concerns all processes, so that it isn't replaced alone.
+        """Return whether the exit of this rank's process restarts all processes, so that it isn't replaced alone.
 
         A round is one start of all processes.
         """
@@ -142,9 +142,9 @@ class RoundRunner:
         return any(rank.process.marks.creates_group for rank in self._ranks)
 
     def _refusal_of(self, rank: Rank) -> str:
-        """Return the error with which an elastic class has refused a rank's script, which had not asked for that class.
+        """Return the error with which elaswave has refused to make a rank's unmodified script elastic.
 
-        Such a script may start again as under torchrun. The text is empty if there is no refusal, or if the other
+        Such a script may start again as under plain torchrun. The text is empty if there is no refusal, or if the other
         workers go on without this one.
         """
         report = self._ranks.exit_report(rank)
@@ -159,9 +159,9 @@ class RoundRunner:
         return are_ranks_pending and not rank.has_joined and rank.process.marks.creates_group
 
     def fall_back_on_probation(self) -> bool:
-        """Start the script again as under torchrun if the job has failed on probation; return whether it does.
+        """Start the script again as under plain torchrun if the job has failed in its first steps; return whether so.
 
-        Probation is the first two steps of a script that has not asked to be elastic: a failure there may be
+        These two steps are the probation of a script that has not asked to be elastic: a failure there may be
         elaswave's.
         """
         if not self._prepare_fallback_if_due():
@@ -270,7 +270,10 @@ class RoundRunner:
         return [rank for rank in self._ranks.active if rank not in exit_codes]
 
     def _renew_join_deadlines(self) -> None:
-        """Keep the service from ending these processes, or the job, for coming late: they never join it."""
+        """Keep extending the timeouts for joining the job, for a script that isn't elastic and so never joins.
+
+        The node's service would otherwise end these processes, or the job, for coming late.
+        """
         timeouts = self._ranks.service.timeouts
         renew_after_s = min(timeouts.start_timeout_s, timeouts.wait_for_workers_s) / 2
         if SYSTEM.monotonic() - self._deadlines_renewed_s >= renew_after_s and self.keeps_processes:
@@ -310,7 +313,10 @@ class RoundRunner:
             self._end_with(self._steps.why_stopped, 1)
 
     def _watch_round(self) -> None:
-        """Stop the round if a process has failed or another node has ended it; finish when all nodes are done."""
+        """Begin a restart of all processes if one has failed, here or on another node; finish when all nodes are done.
+
+        A round is one start of all processes of a script that isn't elastic.
+        """
         nodes = self._peers.nodes()
         failures = {rank: exit_code for rank, exit_code in self._exit_codes.items() if exit_code}
         if failures:
@@ -327,7 +333,7 @@ class RoundRunner:
                 self._finish()
 
     def _watch_for_hang(self) -> None:
-        """Announce whether this node's processes stand still, and stop them for a restart if one is found to hang."""
+        """Tell the other nodes whether this node's processes are stalled, and restart all if one is found to hang."""
         pids = {int(rank.environment["RANK"]): rank.process.pid for rank in self._living_ranks}
         self._announce(replace(self._announcement, stall=self._hang_watch.stall(pids)))
         hung_node = rounds.node_that_hangs(self._peers.nodes())
@@ -383,7 +389,7 @@ class RoundRunner:
         return None if loss is None or loss.is_hung or was_ended else loss.failed_at or SYSTEM.wall()
 
     def _terminate_after_save(self) -> None:
-        """Send SIGTERM to the processes that were saving when the round stopped, once they have finished."""
+        """Send SIGTERM to the processes that were saving a checkpoint when a restart began, once they have finished."""
         for rank, deadline in list(self._savers.items()):
             if self._steps.is_saving(rank):
                 self._savers[rank] = Deadline(NEXT_FILE_S)
@@ -424,7 +430,7 @@ class RoundRunner:
         self._wait_for_peers(self._first_announcement())
 
     def rejoin_peers(self) -> None:
-        """Announce this node again, after it has joined the job anew and its processes have been killed."""
+        """Tell the other nodes that this one is ready for a restart, after it has rejoined and killed its processes."""
         self._may_create_job = False
         self._wait_for_peers(
             replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="", stall=None)
@@ -438,7 +444,10 @@ class RoundRunner:
         self._announce(announcement)
 
     def _prepare_round(self) -> None:
-        """Let the last round's processes end, announce this node as ready, and begin the round when all nodes are."""
+        """Advance a restart of all processes: let the old ones end, and start new ones when all nodes are ready.
+
+        The agent calls this periodically between two rounds; a round is one start of all processes.
+        """
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and SYSTEM.monotonic() - self._stopped_s < STOP_S:
             self._terminate_after_save()
@@ -460,7 +469,7 @@ class RoundRunner:
                 self._begin_round(nodes, delay_s)
 
     def _has_enough_nodes(self, nodes: Nodes) -> bool:
-        """Return whether enough nodes are there for a round; end the job if there have been too few for too long."""
+        """Return whether enough nodes are there to restart; end the job if there have been too few for too long."""
         if len(nodes) >= self._peers.min_nodes:
             self._shortage_deadline = None
             return True
@@ -567,7 +576,7 @@ class RoundRunner:
             self._ranks.retire(rank)
 
     def _fail(self, loss: ProcessLoss, why: str) -> NoReturn:
-        """End the job, and this agent with the script's own exit status."""
+        """End the job on all nodes because of a process's failure (`loss`), and exit with the script's own status."""
         error = loss.error or f"{loss.how}: {why}"
         self._peers.end_job(error)
         if loss == self._announcement.loss and self._failure_report is not None:

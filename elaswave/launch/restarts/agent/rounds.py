@@ -114,7 +114,7 @@ def is_ended_elsewhere(running: Announcement, nodes: Nodes) -> bool:
 
 
 def caught_up(waiting: Announcement, nodes: Nodes) -> Announcement:
-    """Return the announcement of a node that is ready, updated to the newest round and the present nodes."""
+    """Return a waiting node's announced state, updated to the newest restart count (`round`) and the present nodes."""
     newest = max((node.round for node in nodes.values()), default=0)
     if newest > waiting.round:  # this node has missed a restart, so its failure is out of date
         waiting = replace(waiting, round=newest, loss=None, has_progressed=False)
@@ -122,7 +122,10 @@ def caught_up(waiting: Announcement, nodes: Nodes) -> Announcement:
 
 
 def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
-    """Return whether the round can begin; nodes that were faster may have begun it, or even finished it."""
+    """Return whether all nodes are ready for the same restart (round) as the `waiting` one, and see the same nodes.
+
+    Nodes that were faster may have begun that round, or even finished it.
+    """
     expected = waiting.round, digest_of(nodes)
     return bool(nodes) and all(
         (node.round, node.nodes_seen) == expected and node.phase in (RoundPhase.READY, RoundPhase.DONE)
@@ -145,7 +148,7 @@ def all_done(nodes: Nodes) -> bool:
 
 
 def node_that_hangs(nodes: Nodes) -> str | None:
-    """Return the node that hangs if all nodes have stood still for too long; otherwise None.
+    """Return the id of the node that hangs if no node has begun a collective for too long; otherwise None.
 
     It is the first one with a process that has begun the fewest collectives.
     """
@@ -160,7 +163,10 @@ def node_that_hangs(nodes: Nodes) -> str | None:
 
 
 def cause_of(old_nodes: Nodes, nodes: Nodes) -> ProcessLoss | None:
-    """Return the failure that has ended the round of the nodes `old_nodes`; None if a node has come or gone."""
+    """Return the process failure that has caused a restart of all processes; None if a node has come or gone.
+
+    `old_nodes` are the nodes before the restart, and `nodes` the present ones.
+    """
     if old_nodes.keys() != nodes.keys():
         return None
     losses = [node.loss for node in nodes.values() if node.loss is not None]

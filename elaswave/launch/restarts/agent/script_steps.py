@@ -40,7 +40,10 @@ class ScriptSteps:
         self._reset(self._board.record_at_start(), "")
 
     def _reset(self, record: ResumeRecord, cause: str) -> None:
-        """Begin to follow a new start of the script from `record`; `cause` says why it was restarted, if it was."""
+        """Begin to follow a new start of the script from `record`; `cause` says why it was restarted, if it was.
+
+        The record is what is known of the script's steps and checkpoints.
+        """
         self.record = record
         self._record_at_start = record
         self._cause = cause
@@ -54,7 +57,10 @@ class ScriptSteps:
         self._next_announcement = Deadline(0.0)
 
     def begin(self, cause: str) -> None:
-        """Reset the board and the record, as all processes are about to start; `cause` is empty unless they restart."""
+        """Reset the memory shared with the workers (the board) for the next start of all processes.
+
+        They find the record of the script's steps and checkpoints there. `cause` is empty unless they restart.
+        """
         record = resumes.for_next_start(self.record)
         self._board.reset(record)
         self._reset(record, cause)
@@ -89,7 +95,7 @@ class ScriptSteps:
         return Deadline(min(most_s, INTERVAL_SHARE * (SYSTEM.monotonic() - self._began_s)))
 
     def collect(self) -> None:
-        """Read what the processes have posted last, and clean up after their saves, once all of them have ended."""
+        """Read the last steps and checkpoints that the ended processes reported, and clean up interrupted saves."""
         if not self._is_running:
             return
         self._is_running = False
@@ -190,6 +196,7 @@ class ScriptSteps:
         self._next_step_event = self._interval(STEP_INTERVAL_MAX_S)
 
     def _tell_resume(self, record: ResumeRecord) -> None:
+        """Log, and record as an event, from which step a restarted script goes on and how many steps are lost."""
         message = resumes.describe_restart(record, self._script.name)
         agent_log.warning("%s", message)
         self._ranks.service.recorder.emit(

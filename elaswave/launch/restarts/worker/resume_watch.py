@@ -105,7 +105,9 @@ class ResumeWatch:
         self._steps_taken = steps_taken
 
     def _judge(self, fingerprint: Fingerprint, t: float, *, may_load_later: bool) -> None:
-        """Decide whether this start has resumed, and post the verdict; stop a script that has ignored its checkpoint.
+        """Decide from a digest of the weights whether a restarted script has loaded its checkpoint, and tell the agent.
+
+        A script that has ignored its checkpoint is stopped before it can overwrite it.
 
         With `may_load_later`, a script that hasn't loaded its checkpoint gets no verdict yet.
         """
@@ -124,7 +126,7 @@ class ResumeWatch:
         self._delete_backups()
 
     def _stop(self) -> NoReturn:
-        """Stop a script that has ignored its checkpoint: put back the files that it has replaced, and tell the agent.
+        """Stop a script that has ignored its checkpoint: restore the files that it has replaced, and tell the agent.
 
         The process then waits to be killed with all others: after an exception or a broken connection, a `finally`
         might save.
@@ -169,7 +171,10 @@ class ResumeWatch:
             self._post(resumes.confirmed(self._record))
 
     def _before_save(self, content: object) -> bool:
-        """Note a save that has the trained weights; return whether it also has the optimizer's state."""
+        """Note a save that has the trained weights; return whether it also has the optimizer's state.
+
+        `content` is what the script passes to `torch.save`. Its tensors are recognized by their memory addresses.
+        """
         optimizer = self._optimizer()
         if optimizer is None or threading.get_ident() != self._training_thread:  # the weights may be changing
             return False
@@ -208,7 +213,7 @@ class ResumeWatch:
         self._kept[target] = backup
 
     def _restore_backups(self) -> None:
-        """Put back the files that the script has replaced before it turned out not to have loaded its checkpoint."""
+        """Restore the files that the script has replaced before it turned out not to have loaded its checkpoint."""
         for target, backup in self._kept.items():
             file = StagedFile(target, hidden_beside(target, "0", "partial"))  # rank 0's staging folder
             file.publish(backup.replace(file.prepare(target.name)))

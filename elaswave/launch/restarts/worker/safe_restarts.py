@@ -33,7 +33,7 @@ def install(board_path: str) -> None:
 
 
 def _watch(board: Board, rank: int, local_rank: int) -> None:
-    """Install the hooks that tell the agent, through the `board`, of the script's steps and saves.
+    """Install the hooks that tell the agent of the script's steps and saves, through shared memory (`board`).
 
     Rank 0 checks that a restarted script resumes, each node's first process counts steps, and all processes save
     atomically unless that is switched off.

@@ -91,7 +91,10 @@ class StepCounter:
             self._watch.before_step(optimizer)
 
     def _after_call(self, optimizer: Optimizer) -> None:
-        """Count a finished `optimizer.step()` if `_before_call` has chosen it, and publish the count for the agent."""
+        """Count a finished `optimizer.step()` if `_before_call` has chosen it, and publish the count for the agent.
+
+        `_followed` identifies the one optimizer whose steps count.
+        """
         call = self._running
         if call is None or call[0] != id(optimizer):
             return
