@@ -24,25 +24,30 @@ Results = Mapping[str, Sequence[tuple[int, int]]]  # by core or device, each rou
 
 
 def run_rounds(seconds: float) -> dict[str, Results]:
-    """Compute test rounds on all cores and accelerators for `seconds`, and return their digests by kind of device.
+    """Stress-test all cores and accelerators for `seconds`, and return the results' digests by kind of device.
 
     All cores are kept busy at once, and then all accelerators, as some faults need heat.
     """
     pin_threads(1)
     accelerators = [device.choose(device.AUTO, number) for number in range(len(device.kinds_and_sizes()))]
-    places = {device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}}
+    targets_by_kind = {
+        device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}
+    }
     for accelerator in accelerators:
-        places.setdefault(device.kind(accelerator), {})[str(accelerator)] = accelerator, -1  # pinned to no core
+        targets_by_kind.setdefault(device.kind(accelerator), {})[str(accelerator)] = (
+            accelerator,
+            -1,
+        )  # pinned to no core
     results = dict[str, Results]()
-    for kind, of_kind in places.items():
-        with ThreadPoolExecutor(len(of_kind)) as threads:
-            rounds = threads.map(partial(_rounds_on, Deadline(seconds / len(places))), of_kind.values())
-            results[kind] = dict(zip(of_kind, rounds, strict=True))
+    for kind, targets in targets_by_kind.items():
+        with ThreadPoolExecutor(len(targets)) as threads:
+            digests = threads.map(partial(_rounds_on, Deadline(seconds / len(targets_by_kind))), targets.values())
+            results[kind] = dict(zip(targets, digests, strict=True))
     return results
 
 
 def count_wrong(results: Results) -> dict[str, int]:
-    """Count for each core or device the rounds whose digest differs from the majority's, if there are any.
+    """Count for each core or device the test computations whose digest differs from the majority's; omit zeros.
 
     Where no digest has a majority, all rounds count as wrong.
     """
@@ -54,7 +59,7 @@ def count_wrong(results: Results) -> dict[str, int]:
 
 
 def _rounds_on(deadline: Deadline, place: tuple[torch.device, int]) -> list[tuple[int, int]]:
-    """Compute rounds on one core or device until the deadline, and return each round's operand set and digest."""
+    """Repeat a test computation on one core or device until the deadline; return each run's input seed and digest."""
     own_device, core = place
     if own_device == device.CPU:
         os.sched_setaffinity(0, {core})  # of this thread

@@ -83,7 +83,7 @@ FOR_GOOD = (
 )
 
 
-def _is_of_device(error: Exception) -> bool:
+def _is_device_failure(error: Exception) -> bool:
     """Return whether an error means that the device itself has failed, so that no other backend would help."""
     return isinstance(error, getattr(torch, "AcceleratorError", ()))
 
@@ -93,9 +93,9 @@ def _name_of(members: Sequence[str]) -> str:
 
 
 def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
-    """Return the distinct groups of several members, in an order on which all members agree.
+    """Return the distinct groups of several members, in the order in which all initialize their process groups.
 
-    The groups along one axis of a grid are neighbours in it, so that they can form at the same time.
+    The groups along one axis of the device mesh are adjacent in it, so that they can be initialized at the same time.
     """
     ranks = {member: rank for rank, member in enumerate(everyone.members)}
 
@@ -167,9 +167,9 @@ class CollectiveBackend:
     def order(
         self, everyone: Group, groups: Sequence[Group] | None, device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
-        """Run a reduction like `carry`, but asynchronously once process groups have formed.
+        """Enqueue a reduction asynchronously on torch's process groups; without them, use the built-in transport.
 
-        It then needs no message between hosts, and no device sync.
+        Unlike `carry`, the asynchronous path needs no message between hosts, and no device sync.
 
         `work` is called once, and enqueues its collectives on the current stream. Its results are valid here after
         `prove`, and for the job after a vote that follows every member's `prove`. Raises PeerLost, also if a
@@ -217,21 +217,21 @@ class CollectiveBackend:
             self._compare_samples(everyone, "")
 
     def _compare_samples(self, everyone: Group, why: str) -> bool:
-        """Check NCCL's results since the last check by samples, and return whether they are right. Collective.
+        """Verify NCCL's results since the last check by sampled checksums; return whether they are right. Collective.
 
         If they are wrong, or a member had an error, all fall back to the built-in transport. `why` is this member's
         error, if it had one. Raises PeerLost if unchecked results of asynchronous collectives may have been used.
         """
         groups = [*(self._groups or {}).values()]
-        balances = list[Balance]()
+        checksums = list[Balance]()
         try:
-            balances = [
+            checksums = [
                 group.checksums.take_balance(self._communicator.await_device) for group in groups if group.checksums
             ]
             for group in groups:
                 group.confirm()  # an abort leaves wrong bytes, too
         except RuntimeError as error:
-            if _is_of_device(error):
+            if _is_device_failure(error):
                 raise
             why = f"{type(error).__name__}: {error}"
         rows, summaries = reports.exchange(
@@ -239,15 +239,17 @@ class CollectiveBackend:
             [bool(why), bool(self._unconfirmed), self._steps_to_check],
             "samples",
             wrong=reports.concatenation(
-                map(astuple, balances), lambda rows: wrong_operations([*starmap(Balance, rows)])
+                map(astuple, checksums), lambda rows: wrong_operations([*starmap(Balance, rows)])
             ),
         )
         have_failed, have_enqueued, steps_to_prove = zip(*rows, strict=True)
         if any(have_failed):
             self._fail(why)
-        elif routes := summaries["wrong"]:
+        elif wrong_collectives := summaries["wrong"]:
             self.faults.note_wrong_results()
-            self._rule_out(everyone, f"its {' and '.join(routes)} have given wrong results, which no update has used")
+            self._disable_nccl_for_run(
+                everyone, f"its {' and '.join(wrong_collectives)} have given wrong results, which no update has used"
+            )
             self._report_nccl_off()
         else:
             self._steps_to_check = max(steps_to_prove)  # a recovery may have committed a step on some members only
@@ -262,7 +264,11 @@ class CollectiveBackend:
         return False
 
     def note_commit(self) -> None:
-        """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end."""
+        """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end.
+
+        NCCL is not trusted right after its initialization: the workers compare checksums of its results in its first
+        steps.
+        """
         if self._must_report_nccl_off:  # not earlier, as the output of a restarted worker is hidden until it trains
             self._report_nccl_off()
         if self._has_compared:
@@ -280,7 +286,7 @@ class CollectiveBackend:
         return is_forming or self._steps_to_check > 0
 
     def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
-        """Make all members repeat the step in a new view, after a process group has failed in the caller's hands.
+        """Make all members reconnect and repeat the step, after a process group has raised `error` in the caller.
 
         This is for callers that use the process group from `present` directly. Raises as `order` does.
         """
@@ -288,8 +294,12 @@ class CollectiveBackend:
         self._interrupt_all(everyone, error)
 
     def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
-        """Force a new view after an enqueued collective has failed here, as others may continue or block in it."""
-        if _is_of_device(error):
+        """Make all members abort the step and reconnect, after an enqueued collective has failed on this worker.
+
+        The others may otherwise continue, or block in that collective. This raises PeerLost once the nodes have
+        published a new view of the membership.
+        """
+        if _is_device_failure(error):
             raise error
         groups = self._unconfirmed
         self.end()
@@ -338,7 +348,7 @@ class CollectiveBackend:
         return self._kind is Collectives.NCCL and self._failures < FAILURES_MAX
 
     def prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """Let process groups form, and return whether all members use them for the next operation. Collective."""
+        """Advance the initialization of torch's process groups; return whether all members use them now. Collective."""
         if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
             self._recorder.emit(Error, message=why)
         self._kind = resolve(self._kind, device)
@@ -348,7 +358,7 @@ class CollectiveBackend:
         return self._agreed
 
     def _has_process_groups(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """Return whether all members use process groups for the next operation, as `prepare` does.
+        """Return whether all members use torch's process groups for the next operation, and not the built-in transport.
 
         A large job first waits until they have formed, or have failed too often.
         """
@@ -359,12 +369,12 @@ class CollectiveBackend:
                 return False
             with suppress(DeadlineExceeded):
                 self._communicator.wait(
-                    self._has_forming_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S
+                    self._has_initialization_ended, pause_s, lambda: "process groups", poll_s=FORMING_POLL_S
                 )
         self._give_up(everyone, f"process groups have not formed within {sum(FORMING_PAUSES_S):.0f} s")
         return False
 
-    def _has_forming_ended(self) -> bool:
+    def _has_initialization_ended(self) -> bool:
         """Return whether each of this worker's process groups has either formed or failed to."""
         return self._groups is not None and all(group.state for group in self._groups.values())
 
@@ -419,16 +429,16 @@ class CollectiveBackend:
             self.end()
             raise
         except (RuntimeError, DeadlineExceeded) as error:
-            if _is_of_device(error):
+            if _is_device_failure(error):
                 raise
             self.end()  # frees members that wait for this worker in the process group
             return None, f"{type(error).__name__}: {error}"
         return (result,), ""
 
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
-        """Advance the formation of process groups, and agree on whether to use them from now on."""
+        """Advance the initialization of torch's process groups, and agree on whether to use them from now on."""
         if self._edits != self._communicator.edit_count:
-            self._begin_anew(everyone, device)
+            self._reset_for_new_members(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
             return
         if self._groups is None:
@@ -440,7 +450,7 @@ class CollectiveBackend:
             if self._kind is Collectives.NCCL and device.type == "cuda":
                 self.faults.watch_for_crash(everyone.members[everyone.rank], everyone.size)
             while self._unformed and self._kind is not Collectives.NCCL:  # gloo needs no order
-                self._form_next(device)
+                self._start_next_group(device)
         while self._exchange_progress(everyone, device):
             pass
         if self._agreed and self._kind is Collectives.NCCL and PROVED_STEPS:
@@ -450,7 +460,7 @@ class CollectiveBackend:
                 group.checksums = Checksums(group.rank, members)
 
     def _exchange_progress(self, everyone: Group, device: torch.device) -> bool:
-        """Exchange how far all process groups are, and return whether some have begun to form now. Collective.
+        """Exchange the progress of initializing process groups; return whether further ones have begun. Collective.
 
         NCCL may hang if a device connects several communicators at once. So a group begins when it is the next one of
         all its members, and their earlier ones are ready.
@@ -477,11 +487,11 @@ class CollectiveBackend:
         waiting = Counter((name, size) for report in rows for name, size in report["upcoming"])
         due = {(name, size) for (name, size), count in waiting.items() if count >= size}
         if due.intersection(upcoming):
-            self._form_next(device)
+            self._start_next_group(device)
         self._agreed = not waiting and all_states <= {TorchGroup.READY}
         return bool(due)
 
-    def _begin_anew(self, everyone: Group, device: torch.device) -> None:
+    def _reset_for_new_members(self, everyone: Group, device: torch.device) -> None:
         """Abandon the process groups after a membership change, and agree on how often they have failed.
 
         Only failures with exactly these members count. NCCL is given up if two members share a GPU, or if one knows
@@ -499,11 +509,11 @@ class CollectiveBackend:
         self._successes = 0
         self._unconfirmed = []
         if any(reasons):
-            self._rule_out(everyone, max(reasons))  # any nonempty reason, but the same on all members
+            self._disable_nccl_for_run(everyone, max(reasons))  # any nonempty reason, but the same on all members
         elif len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
             self._give_up(everyone, "two workers share a GPU")
 
-    def _rule_out(self, everyone: Group, why: str) -> None:
+    def _disable_nccl_for_run(self, everyone: Group, why: str) -> None:
         """Use the built-in transport for the rest of the run; the first member will say why, once."""
         self._must_report_nccl_off |= everyone.rank == 0 and not self._why_ruled_out
         self._why_ruled_out = why
@@ -533,8 +543,8 @@ class CollectiveBackend:
             self._tell_failure(why, "tries again when they have")
         return not any(is_blocked for (is_blocked,) in gather_rows(everyone, [self._is_blocked]))
 
-    def _form_next(self, device: torch.device) -> None:
-        """Begin to form the next process group in the background."""
+    def _start_next_group(self, device: torch.device) -> None:
+        """Begin to initialize the next torch process group in the background."""
         assert self._groups is not None
         if self._kind is Collectives.NCCL and device.type == "cuda":
             torch.cuda.empty_cache()  # NCCL can't allocate from torch's cache, which may have filled the device
@@ -565,7 +575,7 @@ class CollectiveBackend:
     def event_fields(self) -> CommitFields:
         """Return the commit event's field that names the backend, and reset the tracking for the next step.
 
-        A process group is named only if it has carried all of the step.
+        A process group is named only if it has done all of the step's communication.
         """
         has_staged = self._has_staged
         self._has_staged = False

@@ -48,11 +48,11 @@ def patience_s(
     if not settings.hang_factor:
         return 0.0
     # The limit for work whose duration can't be predicted.
-    unknown_s = UNKNOWN_SHARE * settings.collective_timeout_s
+    default_limit_s = UNKNOWN_SHARE * settings.collective_timeout_s
     # after the commit the script runs, which may evaluate or write for minutes
     if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or isinstance(point, Phase):
-        return unknown_s
-    return min(unknown_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
+        return default_limit_s
+    return min(default_limit_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
 
 
 class Liveness:
@@ -77,7 +77,10 @@ class Liveness:
         self._is_new = False  # the next batch has a new shape, so it may be compiled
 
     def note_point(self, step: int, point: StepPart | Phase) -> None:
-        """Report that the worker has reached a point of the step after `step`, with the timeout for the next one."""
+        """Report to the agent's hang detector that the worker has reached `point` in the step after `step`.
+
+        The report includes the timeout for reaching the next point. `losses` counts the failures in this step.
+        """
         self._where = f"{point} of step {step + 1}"
         self._waiting = False
         losses = min(self.losses_after(step), LOSSES_MAX)
@@ -123,7 +126,10 @@ class Liveness:
             )
 
     def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """Report that the worker is blocked, and after a while that `peers` block it; see `WaitWatcher`."""
+        """Tell the agent's hang detector that this worker is blocked, and after a while that it waits for `peers`.
+
+        `quiet_s` is how long it has waited for `what`; see `WaitWatcher`.
+        """
         peers = list(peers)
         self.check_peers(peers)
         if not self._waiting:

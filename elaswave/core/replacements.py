@@ -102,7 +102,9 @@ def _median_s(times_us: Sequence[int]) -> float | None:
 
 
 def choose_replacement(timings: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
-    """Return what to do about failed members, and a text that says why; None if none has failed or is being replaced.
+    """Choose whether to wait for failed workers' replacements or to go on with fewer; return that with a reason.
+
+    The choice is None if no member has failed or is being replaced.
 
     Each choice is rated by when the run would finish. Without measurements, at the first failure, nobody is waited for.
     A step with fewer members is assumed to take longer in proportion.
@@ -134,7 +136,7 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
 
 
 def wait_for_standby(member: "Member", view: View) -> View | None:
-    """Wait for the view with a failed worker's replacement, and return it; None if it takes too long. Collective.
+    """Wait for a failed worker's replacement; return the membership (view) with it, or None on a timeout. Collective.
 
     The replacement can replay from then on. The members wait only after the first failure in a step: replacements that
     fail, too, would interrupt it again and again.
@@ -142,19 +144,26 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
     if not view.coming:
         return None
     own_row = [member.liveness.losses_after(member.step), round(1e6 * member.engine.patience_for_standby_s())]
-    losses, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
-    return ReplacementWait.to_save_time(member, min(limits_us) / 1e6).next_view() if max(losses) <= 1 else None
+    failure_counts, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
+    return ReplacementWait.to_save_time(member, min(limits_us) / 1e6).next_view() if max(failure_counts) <= 1 else None
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
-    """Leave the job if the main worker's node is gone, and its successor needs this worker's device.
+    """Leave the job if this worker was chosen to give its device to the replacement of the main worker.
+
+    That happens when the main worker's node is gone. The replacement is called its successor.
 
     Args:
         is_last: no other member has the state.
         at_once: the others have the whole state, so this process can exit here; otherwise it leaves after the step.
     """
-    chosen = client.newest_view.successor
-    if chosen is None or chosen.replaces != client.worker_id or client.is_leaving or not isinstance(client, NodeClient):
+    awaited = client.newest_view.successor
+    if (
+        awaited is None
+        or awaited.replaces != client.worker_id
+        or client.is_leaving
+        or not isinstance(client, NodeClient)
+    ):
         return
     if is_last:
         client.refuse_successor()

@@ -89,7 +89,10 @@ class ElasticAgent(LocalElasticAgent):
                 self._remove_file_history()
 
     def _remove_file_history(self) -> None:
-        """Remove the job's file history from the run folder, unless the job goes on without this node."""
+        """Remove the job's file history from the run folder, unless the job goes on without this node.
+
+        The history has earlier versions of the script's files, for replacement workers that repeat its setup.
+        """
         folder = current_run_folder()
         if folder is None or not isinstance(self._pcontext, PerRankContext):
             return
@@ -209,7 +212,7 @@ class ElasticAgent(LocalElasticAgent):
         self._shown_view = view
 
     def _check_other_notices(self) -> None:
-        """Begin to leave the job if the cloud or another node has given notice.
+        """Begin to leave the job if the cloud has announced a preemption, or another node has been told to stop.
 
         Such a notice acts like SIGTERM, but a real SIGTERM that follows doesn't count as a second signal.
         """
@@ -222,16 +225,16 @@ class ElasticAgent(LocalElasticAgent):
         self._handler.is_leaving |= bool(self._why_leaving)
 
     def _exit_barrier(self) -> None:
-        """Wait until the view has no members, after this node's workers have ended."""
+        """Wait until the job's other workers have ended, after those of this node have."""
         if not isinstance(self._pcontext, PerRankContext):
             super()._exit_barrier()
         else:
             self._handler.wait_for_others(Deadline(self._exit_barrier_timeout))
 
     def _check_membership(self, context: PerRankContext) -> None:
-        """Rejoin as a new node with new workers if this node was fenced; raise any other error of the service.
+        """Handle an error of the control plane: rejoin with new workers if this node was evicted, or else raise it.
 
-        A script that falls back to running as under torchrun begins again instead.
+        If the job has failed in its first steps, the script may instead start again as under plain torchrun.
         """
         service = self._handler.node()
         error = service.error
@@ -274,10 +277,10 @@ class ElasticAgent(LocalElasticAgent):
         deadline = StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
         received = self._notice.signal or signal.SIGTERM
         view = self._handler.node().view
-        has_steps = not context.workers.rounds.keeps_processes
-        is_waiting = has_steps and (view is None or (view.paused and not view.finished))
+        is_elastic = not context.workers.rounds.keeps_processes
+        is_waiting = is_elastic and (view is None or (view.paused and not view.finished))
         if not self._handler.has_parent_launcher:
-            when = " after the current step" if has_steps and not is_waiting else ""
+            when = " after the current step" if is_elastic and not is_waiting else ""
             hint = "" if self._why_leaving else "; repeat it to end at once"
             why = self._why_leaving or received.name
             agent_log.warning("%s: leaving%s%s", why, when, hint)
@@ -286,11 +289,11 @@ class ElasticAgent(LocalElasticAgent):
         context.workers.rounds.ask_to_end(notices.forwarded_signal(received), deadline)
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
-        is_at_rest = self._handler.node().is_past_training()
+        is_past_training = self._handler.node().is_past_training()
         self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
         if deadline.passed():
             agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)
-        if is_interrupt and is_at_rest:  # after its training, a script doesn't see the request to leave
+        if is_interrupt and is_past_training:  # after its training, a script doesn't see the request to leave
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)
         exit_s = self._stop_timeout_s(context) if is_interrupt else EXIT_AFTER_LEAVE_S  # scripts save at Ctrl-C

@@ -24,15 +24,15 @@ LAUNCHERS = (("torchrun",), ("-m", TORCHRUN_MODULE), ("-m", "torch.distributed.l
 
 
 def refuse_separate_copies(*, allows_children: bool = True) -> None:
-    """Raise ConfigError, with the right command, if this is one of several processes that have no job in common.
+    """Raise ConfigError, with the right command, if a launcher has started several processes without our backend.
 
-    A worker's child process inherits `WORLD_SIZE`, but may train alone. Frameworks don't allow that, as they would wait
-    for a process group of this size.
+    Each would train a copy of its own. A worker's child process inherits `WORLD_SIZE`, but may train alone. Frameworks
+    don't allow that, as they would wait for a process group of this size.
     """
     size = os.environ.get("WORLD_SIZE", "")
     is_child = RUN_ID in os.environ and os.environ[RUN_ID] == os.environ.get(TORCHRUN_ID)
-    is_meant = exit_report.NODE_SOCKET in os.environ or arrival.is_size_declared or (is_child and allows_children)
-    if is_meant or not size.isdecimal() or int(size) <= 1:
+    is_intended = exit_report.NODE_SOCKET in os.environ or arrival.is_size_declared or (is_child and allows_children)
+    if is_intended or not size.isdecimal() or int(size) <= 1:
         return
     exit_report.report_uncaught_errors()
     launchers = map(command_of, ancestors()) if TORCHRUN_ID in os.environ and not is_child else ()

@@ -124,7 +124,7 @@ class RoundRunner:
         return self.has_peers or not self.keeps_processes
 
     def ends_round(self, rank: Rank) -> bool:
-        """Return whether the end of this rank's process concerns all processes, so that it isn't replaced alone.
+        """Return whether the exit of this rank's process restarts all processes, so that it isn't replaced alone.
 
         A round is one start of all processes.
         """
@@ -142,9 +142,9 @@ class RoundRunner:
         return any(rank.process.marks.creates_group for rank in self._ranks)
 
     def _refusal_of(self, rank: Rank) -> str:
-        """Return the error with which an elastic class has refused a rank's script, which had not asked for that class.
+        """Return the error with which elaswave has refused to make a rank's unmodified script elastic.
 
-        Such a script may start again as under torchrun. The text is empty if there is no refusal, or if the other
+        Such a script may start again as under plain torchrun. The text is empty if there is no refusal, or if the other
         workers go on without this one.
         """
         report = self._ranks.exit_report(rank)
@@ -159,18 +159,18 @@ class RoundRunner:
         return are_ranks_pending and not rank.has_joined and rank.process.marks.creates_group
 
     def fall_back_on_probation(self) -> bool:
-        """Start the script again as under torchrun if the job has failed on probation; return whether it does.
+        """Start the script again as under plain torchrun if the job has failed in its first steps; return whether so.
 
-        Probation is the first two steps of a script that has not asked to be elastic: a failure there may be
+        These two steps are the probation of a script that has not asked to be elastic: a failure there may be
         elaswave's.
         """
-        if not self._fails_probation():
+        if not self._prepare_fallback_if_due():
             return False
         self._kill_processes()
         if _are_ranks_pending():
             for rank in self._ranks:
                 self._ranks.reactivate(rank)
-            self._meet_peers()
+            self._kill_and_rendezvous()
         else:
             self._begin_round(self._peers.nodes(), delay_s=0.0)
         return True
@@ -204,7 +204,7 @@ class RoundRunner:
         self.probation.note_end_of_job(str(service.error))
         return True
 
-    def _fails_probation(self) -> bool:
+    def _prepare_fallback_if_due(self) -> bool:
         """Return whether the job has failed in its first two steps, perhaps because elaswave has made it elastic.
 
         If so, tell the user, and prepare to run the script again as under torchrun.
@@ -241,7 +241,7 @@ class RoundRunner:
             self._kill_processes()
             self._end_with(f"the script creates a process group of its own, so it is not elastic. {NOT_AGAIN}", 1)
         if any(map(self._needs_peers, self._ranks)):
-            self._meet_peers()
+            self._kill_and_rendezvous()
         if self._peers.is_finished:
             self._finish()
             return
@@ -270,7 +270,10 @@ class RoundRunner:
         return [rank for rank in self._ranks.active if rank not in exit_codes]
 
     def _renew_join_deadlines(self) -> None:
-        """Keep the service from ending these processes, or the job, for coming late: they never join it."""
+        """Keep extending the timeouts for joining the job, for a script that isn't elastic and so never joins.
+
+        The node's service would otherwise end these processes, or the job, for coming late.
+        """
         timeouts = self._ranks.service.timeouts
         renew_after_s = min(timeouts.start_timeout_s, timeouts.wait_for_workers_s) / 2
         if SYSTEM.monotonic() - self._deadlines_renewed_s >= renew_after_s and self.keeps_processes:
@@ -310,7 +313,10 @@ class RoundRunner:
             self._end_with(self._steps.why_stopped, 1)
 
     def _watch_round(self) -> None:
-        """Stop the round if a process has failed or another node has ended it; finish when all nodes are done."""
+        """Begin a restart of all processes if one has failed, here or on another node; finish when all nodes are done.
+
+        A round is one start of all processes of a script that isn't elastic.
+        """
         nodes = self._peers.nodes()
         failures = {rank: exit_code for rank, exit_code in self._exit_codes.items() if exit_code}
         if failures:
@@ -327,13 +333,13 @@ class RoundRunner:
                 self._finish()
 
     def _watch_for_hang(self) -> None:
-        """Announce whether this node's processes stand still, and stop them for a restart if one is found to hang."""
+        """Tell the other nodes whether this node's processes are stalled, and restart all if one is found to hang."""
         pids = {int(rank.environment["RANK"]): rank.process.pid for rank in self._living_ranks}
         self._announce(replace(self._announcement, stall=self._hang_watch.stall(pids)))
         hung_node = rounds.node_that_hangs(self._peers.nodes())
-        if (loss := self._hang_watch.check(pids, hung_node, self._peers.node_id)) is not None:
+        if (failure := self._hang_watch.check(pids, hung_node, self._peers.node_id)) is not None:
             self._failure_report = None
-            self._stop_round(loss)
+            self._stop_round(failure)
 
     def _first_failure_among(self, failures: dict[Rank, int]) -> ProcessLoss:
         """Return the failure that has probably caused the others, given exit codes by rank, and keep its report."""
@@ -382,8 +388,8 @@ class RoundRunner:
         was_ended = any(self._ranks.service.why_killed(rank.process.worker_id) for rank in self._ranks)
         return None if loss is None or loss.is_hung or was_ended else loss.failed_at or SYSTEM.wall()
 
-    def _signal_savers(self) -> None:
-        """Send SIGTERM to the processes that were saving when the round stopped, once they have finished."""
+    def _terminate_after_save(self) -> None:
+        """Send SIGTERM to the processes that were saving a checkpoint when a restart began, once they have finished."""
         for rank, deadline in list(self._savers.items()):
             if self._steps.is_saving(rank):
                 self._savers[rank] = Deadline(NEXT_FILE_S)
@@ -411,7 +417,7 @@ class RoundRunner:
 
     # -- between two rounds ------------------------------------------------------------------------------------
 
-    def _meet_peers(self) -> None:
+    def _kill_and_rendezvous(self) -> None:
         """Kill this node's processes, and announce the node, so that all nodes agree on ranks for a process group.
 
         The processes had begun with provisional ranks.
@@ -424,7 +430,7 @@ class RoundRunner:
         self._wait_for_peers(self._first_announcement())
 
     def rejoin_peers(self) -> None:
-        """Announce this node again, after it has joined the job anew and its processes have been killed."""
+        """Tell the other nodes that this one is ready for a restart, after it has rejoined and killed its processes."""
         self._may_create_job = False
         self._wait_for_peers(
             replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="", stall=None)
@@ -438,10 +444,13 @@ class RoundRunner:
         self._announce(announcement)
 
     def _prepare_round(self) -> None:
-        """Let the last round's processes end, announce this node as ready, and begin the round when all nodes are."""
+        """Advance a restart of all processes: let the old ones end, and start new ones when all nodes are ready.
+
+        The agent calls this periodically between two rounds; a round is one start of all processes.
+        """
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and SYSTEM.monotonic() - self._stopped_s < STOP_S:
-            self._signal_savers()
+            self._terminate_after_save()
             self._keep_newest_record(self._peers.nodes())  # now, as a node that is leaving may soon be gone
             return
         self._kill_processes()
@@ -453,14 +462,14 @@ class RoundRunner:
         if self._steps.why_stopped:
             return
         if nodes and self._has_enough_nodes(nodes) and rounds.all_ready(self._announcement, nodes):
-            delay_s = self._judge_last_round(nodes)
+            delay_s = self._decide_on_restart(nodes)
             if self._has_failed_probation and _are_ranks_pending() and not self.has_peers:
-                self._meet_peers()
+                self._kill_and_rendezvous()
             else:
                 self._begin_round(nodes, delay_s)
 
     def _has_enough_nodes(self, nodes: Nodes) -> bool:
-        """Return whether enough nodes are there for a round; end the job if there have been too few for too long."""
+        """Return whether enough nodes are there to restart; end the job if there have been too few for too long."""
         if len(nodes) >= self._peers.min_nodes:
             self._shortage_deadline = None
             return True
@@ -477,7 +486,7 @@ class RoundRunner:
             )
         return False
 
-    def _judge_last_round(self, nodes: Nodes) -> float:
+    def _decide_on_restart(self, nodes: Nodes) -> float:
         """Find out why all processes were stopped, and return the seconds to wait before they start again.
 
         If the restart policy allows no further start, end the job instead. A script that was refused as not elastic is
@@ -490,25 +499,27 @@ class RoundRunner:
             self._fall_back()
             return 0.0
         where = f" on {len(nodes)} node{'s' * (len(nodes) > 1)}" if self.has_peers else ""
-        loss = rounds.cause_of(self._round_nodes, nodes)
-        if loss is None:
+        failure = rounds.cause_of(self._round_nodes, nodes)
+        if failure is None:
             if self._round_nodes:
                 self._restart_cause = rounds.describe_change(self._round_nodes, nodes)
                 self._restart_message = f"{self._restart_cause}; all processes began again{where}"
             return 0.0
-        if loss == self._announcement.loss:
-            self._show_traceback(loss)
+        if failure == self._announcement.loss:
+            self._show_traceback(failure)
         has_progressed = self._steps.has_progressed
         if has_progressed is None:
             has_progressed = any(node.has_progressed for node in nodes.values())
-        worker_end = rounds.worker_end_of(loss, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed)
+        worker_end = rounds.worker_end_of(
+            failure, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed
+        )
         decision = decide(worker_end, self._history, self._max_restarts)
         self._history = decision.history
         if decision.action is not Action.RESTART:
-            if self._fails_probation():  # the processes have become elastic, and failed before they joined
+            if self._prepare_fallback_if_due():  # the processes have become elastic, and failed before they joined
                 return 0.0
-            self._fail(loss, decision.why)
-        self._restart_cause = f"rank {loss.rank} (pid {loss.pid}) {loss.description}"
+            self._fail(failure, decision.why)
+        self._restart_cause = f"rank {failure.rank} (pid {failure.pid}) {failure.description}"
         self._restart_message = f"{self._restart_cause}; all processes began again{where}"
         return decision.delay_s
 
@@ -565,7 +576,7 @@ class RoundRunner:
             self._ranks.retire(rank)
 
     def _fail(self, loss: ProcessLoss, why: str) -> NoReturn:
-        """End the job, and this agent with the script's own exit status."""
+        """End the job on all nodes because of a process's failure (`loss`), and exit with the script's own status."""
         error = loss.error or f"{loss.how}: {why}"
         self._peers.end_job(error)
         if loss == self._announcement.loss and self._failure_report is not None:
@@ -584,9 +595,9 @@ class RoundRunner:
 
     def let_end(self, deadline: Deadline) -> None:
         """Stop the processes of this node, as another node has ended the job."""
-        loss = self._announcement.loss
-        if not self._is_round_running and loss is not None and loss.error == str(self._ranks.service.error):
-            self._show_traceback(loss)  # another node was the first to judge it
+        failure = self._announcement.loss
+        if not self._is_round_running and failure is not None and failure.error == str(self._ranks.service.error):
+            self._show_traceback(failure)  # another node was the first to judge it
         self.ask_to_end(signal.SIGTERM, deadline)
         self._steps.tell_stop(ScriptEnd.FAILED, error=str(self._ranks.service.error))
 
