@@ -52,7 +52,7 @@ CHECKED_FOR = {
 """By the beginning of a file's path: the declarations that are checked when it is used, besides its own patches."""
 OWN_NAMES = {"_next_batch", "_has_begun", "_journal_entry", "_take_journal_results", "_count_first"}
 OWN_NAMES |= {"_load_ahead", "_elaswave_origin", "_elaswave_preparation"}
-OWN_NAMES |= {"_before_backward", "_pass", "_round_hooks"}
+OWN_NAMES |= {"_before_backward", "_pass", "_round_hooks", "_begin_pass_anew", "_began_s"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
