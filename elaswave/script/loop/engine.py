@@ -224,7 +224,7 @@ class LoopEngine(Engine):
         return self.loop.workers.agree()
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
-        """Prepare for the script's code behind a loop over batches.
+        """Prepare for the script's code after a loop over batches.
 
         `is_abandoned`: that code will run again, as the step will.
         """
@@ -348,7 +348,7 @@ class LoopEngine(Engine):
         raise error_after_saving(self.member, why, caveat=caveat)
 
     def save_before_end(self) -> str:
-        """Write the last step, and return what its checkpoint lacks, as a clause of a message. Collective."""
+        """Write a last checkpoint before the job ends, and return what it lacks, as a message's clause. Collective."""
         loop = self.loop
         caveat = loop.checkpointing.late_refusal.close_open_step() or loop.ranks.lost_changes
         # So that the checkpoint has the ranks' values that were collected, and not the present ones.

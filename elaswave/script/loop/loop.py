@@ -185,7 +185,7 @@ class Loop:
         return Steps(self._run(loader, request), loader, request, self.replayed.inspector.note_entry)
 
     def _run(self, loader: Any, request: LoopRequest) -> Iterator[Step]:
-        """Yield all steps of a loop: first the replayed ones, then those that this worker trains.
+        """Yield all steps of a training loop: first those replayed to catch up, then those that this worker trains.
 
         Afterwards it ends the job, unless `with job:` does.
         """
@@ -300,7 +300,7 @@ class Loop:
         return self.status.present_step
 
     def offer(self, step: Step) -> Iterator[Step]:
-        """Yield a step, so that the script's code of it runs.
+        """Yield a step to the script's `for` loop, so that the loop's body runs.
 
         If the script breaks out of its loop there, this ends the job, unless `with job:` does.
         """
@@ -323,9 +323,10 @@ class Loop:
         main_tasks.end_tasks()
 
     def before_update(self) -> None:
-        """End the main worker's tasks so far, as batches or an optimizer's step follow.
+        """Mark the main worker's rank-0-only work so far as done, as batches or an optimizer's step follow.
 
-        The main worker's successor can't repeat these before it joins.
+        A replacement of the main worker can't repeat what follows before it joins, so its copy of the state is
+        outdated.
         """
         main_tasks.end_tasks()
         leader.forget_state()
@@ -334,7 +335,7 @@ class Loop:
     def commit(self, *, is_at_exit: bool = False) -> None:
         """Commit the present step, or its replay, once the script's code of it has ended.
 
-        `is_at_exit`: the script has left its loop, but no line behind that loop has run.
+        `is_at_exit`: the script has left its loop, but no line after that loop has run.
         """
         if self.replay.is_on:
             self.replayed.commit(self._take_step())
@@ -349,7 +350,7 @@ class Loop:
         return step
 
     def close_step(self) -> StepResult:
-        """Check the present step, move the cursor behind it, and return its result. Raises ConfigError for misuse.
+        """Check the present step, move the cursor after it, and return its result. Raises ConfigError for misuse.
 
         All workers have the same gradients, so no further agreement is needed.
         """
@@ -406,7 +407,7 @@ class Loop:
     # -- the end -----------------------------------------------------------------------------------------------
 
     def take_back_pass(self) -> None:
-        """Undo the present pass, as the script has broken out of its loop during the step's first batch.
+        """Undo the start of a step's batches, as the script has broken out of its loop during the first one.
 
         The step is then treated as if the script had left it before any batch.
         """
@@ -420,7 +421,7 @@ class Loop:
     def close_left_step(self, *, resumes_script: bool = True, is_at_exit: bool = False) -> None:
         """Commit the step in which the script has broken out of its loop, if any, and close that loop.
 
-        `is_at_exit`: no line behind the loop has run, so a resumed run can go on here.
+        `is_at_exit`: no line after the loop has run, so a resumed run can go on here.
         """
         if self.status.present_step is None or not self.status.is_left:
             return
@@ -516,7 +517,7 @@ class Loop:
         return step is not None and self.optimizer_hooks.last_stepped == step.number
 
     def note_answer(self, is_main: bool) -> bool:
-        """Record that the script has asked for the main worker, and return the answer; see `Engine.note_answer`."""
+        """Record what the script is told when it asks `is_main`, and return that answer; see `Engine.note_answer`."""
         self.status.has_asked_for_main = True
         is_training = self.status.main_id and not (
             self.is_catching_up or self.status.is_silent or self.member.has_finished
@@ -529,10 +530,10 @@ class Loop:
 
     @property
     def row_size(self) -> int:
-        """The number of consecutive batches of which the script's variables show only one.
+        """The number of consecutive micro-batches of which only one may change the script's variables.
 
-        A script that gets its batches one by one sees one of each round. So it counts the same on each worker, also
-        when others are lost.
+        A script that gets its batches one by one sees one per gradient accumulation substep, as a rank does under DDP.
+        So it counts the same on each worker, also when others have failed.
         """
         return self.status.kind.data_ranks if self.script.is_batchwise else self.collectives.row_size
 

@@ -73,7 +73,7 @@ class Reports:
 
     @omissions.tolerated(LACKS_STEPS)
     def record_ballot(self, step: "Step", own_batches: list[int]) -> None:
-        """Record which batches this worker has put into the sums, before they count."""
+        """Emit the event that lists which micro-batches this worker has contributed to a step, before its commit."""
         self._own_batches = own_batches
         self.voted_epoch = self._member.entered_epoch
         gradient_spans = [(number, 0, 1) for number in own_batches]  # layers 0 to 1: the model counts as one layer

@@ -35,7 +35,7 @@ class Budget:
         return replace(self, last_s=ended_s, spent_s=self.spent_s + cost_s, costs_s=costs_s)
 
     def is_due(self, now_s: float, *, is_useful: bool) -> bool:
-        """Return whether the budget allows an inspection, and one is useful or due by the clock.
+        """Return whether to scan the script's variables now (an inspection), given the time budget for such scans.
 
         `is_useful`: the worker is at one end of a loop or of its first epoch, or at a step that `is_early`.
         """

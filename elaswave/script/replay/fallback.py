@@ -112,7 +112,10 @@ class Fallback:
         return not has_begun(arrival.first_folder()) or (request is not None and not request.review)
 
     def restart_job(self, problem: str) -> None:
-        """End this process, and start the run again in the next replay mode. Returns if that is impossible."""
+        """End this process, and restart a resumed run with the next replay mode: all steps, or else none.
+
+        Returns if that is impossible.
+        """
         mode = Mode(self._replay.mode + 1)
         how = "replays all steps" if mode is Mode.ALL else "replays no step: it gets the stored values only"
         message = f"{problem}. The run starts again, and {how}"

@@ -147,7 +147,7 @@ class Inspector:
     # -- all workers together, between two steps -----------------------------------------------------------------
 
     def is_due(self) -> bool:
-        """Return whether this worker wants an inspection. All workers do one if any wants it."""
+        """Return whether this worker wants to scan the script for steps that a replay can skip; if any does, all do."""
         step = self._loop.member.step
         if self._budget is None or (self._last is not None and self._last.step == step):
             return False
@@ -171,7 +171,7 @@ class Inspector:
         return (epoch, number) == (first_epoch + 1, 0)
 
     def inspect(self) -> None:
-        """Inspect the script, and record a skip if the steps since the last inspection have changed only values.
+        """Scan the script's variables; if only values have changed since the last scan, let replays skip those steps.
 
         Collective. Raises PeerLost, and can be repeated then.
 
@@ -236,7 +236,7 @@ class Inspector:
             self._loop.replay.journal.add_skip(self._skip_since(last, inspection, paths, present))
 
     def _note_causes(self, paths: Sequence[str], num_steps: int) -> None:
-        """Count the paths that keep `num_steps` steps from being skipped, and warn once if a path keeps doing so."""
+        """Count the variables that keep a replay from skipping `num_steps` steps, and warn if one keeps doing so."""
         for path in [path for path in paths if path not in self._only_here.structure][:CAUSES_MAX]:
             if path in self.causes or len(self.causes) < ALL_CAUSES_MAX:
                 self.causes[path] += num_steps
@@ -258,9 +258,10 @@ class Inspector:
     # -- one worker, for a checkpoint ----------------------------------------------------------------------------
 
     def skip_to_here(self) -> Skip | None:
-        """Return a skip for the steps since the last inspection, or None if they can't be skipped.
+        """Return a record that lets a replay skip the steps since the last scan of the script, for a checkpoint.
 
-        This worker decides that alone, without the reports of the others.
+        Returns None if they have changed more than values. This worker decides that alone, without the reports of the
+        others.
         """
         self._may_be_replayed = True
         last = self._last
@@ -344,7 +345,7 @@ class Inspector:
         return {"the loop over the steps": (place, self._num_entries), **advancing}
 
     def has_iterators_around_steps(self) -> bool:
-        """Return whether an iterator may advance with each step, which a repeated step would not put back.
+        """Return whether an iterator may advance with each step, which a repeated step would not rewind.
 
         Call it while the script asks for a step.
         """

@@ -132,7 +132,7 @@ class Journal:
         self._next_cleanup = max(self.size, SKIPPED_BYTES_MAX) + SKIPPED_BYTES_MAX // 4
 
     def add_skip(self, skip: Skip) -> None:
-        """Add a skip, which replaces the skips that lie within it."""
+        """Record a range of lines that a replay may skip; it replaces the recorded ranges that lie within it."""
         while self._skips and self._skips[-1].first >= skip.first:
             self.size -= len(self._skips.pop().data)
         if self._skips and self._skips[-1].stop > skip.first:  # another worker has merged its skips otherwise
@@ -201,7 +201,7 @@ class Journal:
             yield Block(tail_first, stop, _compress(lines))
 
     def extend(self, first: int, excerpt: Excerpt) -> None:
-        """Take what this journal lacks of an excerpt whose line 0 has the number `first` here."""
+        """Append the lines and skippable ranges that this journal lacks, from an excerpt starting at line `first`."""
         assert first <= len(self)
         if first + excerpt["count"] <= len(self):
             return

@@ -68,7 +68,7 @@ class Newcomer:
         return self._catch_up.is_past_safe_point
 
     def wait(self, *, can_join: bool) -> None:
-        """Do the next thing that brings this process further lines of the journal, or the state.
+        """Take a new worker one step further towards more journal (replay log) lines, or the training state.
 
         It gets a survivor's events as the main worker's successor, or enters the job (after its wait as a standby), or
         asks the others to admit it. `can_join`: the script is between two steps.
@@ -119,9 +119,9 @@ class Newcomer:
         self._print_at_s = now_s + PRINT_EVERY_S
 
     def _stand_by(self, client: NodeClient) -> None:
-        """Wait as a standby for a rank, and then leave a fork that does the same. Raises Dismissed.
+        """Wait as a hot spare until this process gets a rank, and leave a fork behind as the next spare.
 
-        The standby waits before the first step.
+        The spare waits before the first step. Raises Dismissed.
         """
         _close_writers()
         if self._replay.is_recorded:

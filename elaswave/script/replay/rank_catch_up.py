@@ -96,10 +96,10 @@ class RankCatchUp:
     # -- the side of the first survivor ------------------------------------------------------------------------
 
     def announcement(self) -> list[Any]:
-        """Return what a replacement is told first: the safe point, and the events of the journal's unfinished line.
+        """Return what a failed rank's replacement is told first: where its last snapshot is, and the events to replay.
 
-        The events are left out between steps, and in a pass that begins with its step: a replacement comes to those
-        places by itself.
+        These are the events of the journal's unfinished line. They are left out between steps, and in batches that
+        begin with their step: a replacement reaches those places by itself.
         """
         loop = self._loop
         is_between_steps = loop.status.is_between_steps or (
@@ -142,14 +142,20 @@ class RankCatchUp:
         return self._loop.status.kind.is_of_framework and self._is_safe_point(Meeting.REDUCTION)
 
     def _is_safe_point(self, meeting: Meeting) -> bool:
-        """Return whether the meeting at the present place of the replay is the safe point, and lies ahead."""
+        """Return whether the replay is now at the place (`meeting`) where the ranks last snapshotted their variables.
+
+        It is False once this replacement has passed that place, the safe point.
+        """
         point = self._point
         if point is None or self.is_past_safe_point:
             return False
         return (point.meeting, *point.place) == (meeting, *self._loop.replay.place)
 
     def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
-        """Take the safe point and the events that the first survivor's `announcement` has returned, only once."""
+        """Store where the failed rank's last snapshot is and which events to replay, from a survivor's `announcement`.
+
+        Only the first call counts.
+        """
         if self.stage not in AWAITED_STAGES:
             self.stage = CatchUpStage.REPLAYING
             self._point = None if point is None else SafePoint(*point)
@@ -182,7 +188,7 @@ class RankCatchUp:
             replay.meet_others()
 
     def before_evaluation(self) -> None:
-        """Fetch the survivors' state again before the first evaluation behind the safe point, if that is in a step.
+        """Fetch the survivors' state again before a replacement's first evaluation, if that is within a step.
 
         The evaluation may use what the script has updated once more since the safe point, such as averaged weights.
         """
@@ -193,7 +199,7 @@ class RankCatchUp:
                 self._loop.replay.resume()
 
     def take_result(self, call: str, value: Any) -> Any:
-        """Return the logged values, by rank, of the next collective that all have passed since the safe point.
+        """Return the survivors' logged result, by rank, of a collective that this replacement repeats alone.
 
         `value` is what this process would give to it. With exact numerics, warns if the failed worker gave another.
         """
@@ -244,7 +250,7 @@ class RankCatchUp:
         return False
 
     def paths_of_own(self, package: Mapping[str, Any]) -> set[str]:
-        """Return the paths of the variables that must not be taken from the others, who are further in the script.
+        """Return the variables that a replacement must not copy from the survivors, who are further in the script.
 
         `package` is the result of `RankSnapshots.for_replacements`.
         """
@@ -277,11 +283,10 @@ class RankCatchUp:
             snapshots.restore(values, paths)
 
     def go_live(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
-        """Take this rank's variables and gradients at the safe point, and leave the write sandbox.
+        """End a replacement's replay: restore the failed rank's variables and gradients, and leave the write sandbox.
 
-        `package` comes from the survivors' `RankSnapshots.for_replacements`, and `place` from `place_of_wait`.
-
-        The kept objects have their state already. Behind the safe point, a further call only sets the weights back.
+        `package` comes from the survivors' `RankSnapshots.for_replacements`, and `place` from `place_of_wait`. Model
+        and optimizer have their state already. A further call, before an evaluation, only restores the weights.
         """
         loop = self._loop
         if self.stage is CatchUpStage.BEFORE_EVALUATION:
@@ -341,7 +346,7 @@ class RankCatchUp:
                 parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
     def before_update(self) -> None:
-        """Take the survivors' values of the variables that all ranks share, once before the step's update.
+        """Copy the survivors' values of the variables that are equal on all ranks, once before the optimizer's step.
 
         The script may have computed them from the gradients since the safe point, and the survivors had the true ones.
         """

@@ -79,7 +79,7 @@ class Replay:
 
     Attributes:
         is_recorded: the journal records the steps, which `elasticity.script_state` can switch off.
-        is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
+        is_skipping: the journal has nothing of the script's present loop, as a run was resumed after it without one.
         has_replayed: this process has repeated code that had its effects elsewhere, and has not ended that replay.
             It may have the state meanwhile, as in a resumed run.
         was_resumed: this worker has read the checkpoint that its training resumes from, or has got all of it.
@@ -176,9 +176,9 @@ class Replay:
         self.shortcuts.end()
 
     def resume(self) -> None:
-        """Note or replay the numbers of tensors again, before the script's code runs.
+        """Prepare for the script's code to run: record tensor reads such as `item()`, or in a replay, feed them back.
 
-        In a replay, first wait until the others have come to the end of that code.
+        In a replay, first wait until the other workers have reached the end of that code.
         """
         event = self.peek(takes_pending=True) if self.is_on else None
         is_repeated = event is not None and not self.is_live
@@ -225,7 +225,7 @@ class Replay:
     def record(self, kind: ReplayKind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
         """Add an event to the journal; all members do so, once they agree on the event.
 
-        `is_stored`: a resumed run can go on behind this event.
+        `is_stored`: a resumed run can go on after this event.
         """
         if self._is_unrecorded or (not self.is_recorded and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP)):
             return
@@ -302,7 +302,7 @@ class Replay:
                 self._newcomer.wait(can_join=can_join)
 
     def _read_events(self) -> list[ReplayEvent]:
-        """Read the events of the journal's next line, or return one event for the skip that covers that line."""
+        """Read the events of the journal's next line, or return a `SKIP` event if a skippable range covers it."""
         may_skip = self.mode is not Mode.ALL and not self._must_read_line and not self._num_borrowed
         self._must_read_line = False
         if may_skip and (skip := self.journal.skip_at(self.journal.position)) is not None:
@@ -336,7 +336,7 @@ class Replay:
         return self.is_recorded and key not in self.once_samples
 
     def expect(self, kind: ReplayKind) -> bool:
-        """Return whether the next event is of this kind; false if the others were told nothing here.
+        """Return whether the next event to replay is of this kind; False if the other workers recorded none here.
 
         Raises Differs if their script has done something else, unless it was that of an earlier run.
         """
@@ -358,7 +358,7 @@ class Replay:
         return self._events.popleft().values if self.expect(kind) else None
 
     def skip_line(self) -> None:
-        """Leave out the rest of a line, as the script has loaded a checkpoint of its own that lies behind it."""
+        """Leave out the rest of a line, as the script has loaded a checkpoint of its own that lies after it."""
         self._events.clear()
         self._lenient_until = max(self._lenient_until, self.journal.position + 1)
 
@@ -383,7 +383,7 @@ class Replay:
 
     @property
     def place(self) -> tuple[int, int]:
-        """The line that the script is in, and the number of its events that it has passed."""
+        """The script's position in the journal: the line, and the number of that line's events that it has passed."""
         if self._new_events:
             return self.journal.position, len(_without_samples(self._new_events))
         num_left = sum(event.kind != ReplayKind.PENDING for event in self._events)
@@ -408,7 +408,7 @@ class Replay:
         self.follow_unfinished(events)
 
     def follow_unfinished(self, events: str) -> None:
-        """Queue another worker's `unfinished_events`, to be replayed behind the journal's last line."""
+        """Queue another worker's `unfinished_events`, to be replayed after the journal's last line."""
         line = [*map(ReplayEvent._make, json.loads(events))]
         self._note_samples(line)
         self._unfinished_line = _without_samples(line)

@@ -1,7 +1,7 @@
 """Whether a replay must run the script's loop over batches in a step; that takes most of its time.
 
 It need not if the loop only replaces tensors and floats by others: their values would be worthless anyway. It must if
-the loop counts, fills a list, or sets a variable that was None, as the code behind it may rely on that.
+the loop counts, fills a list, or sets a variable that was None, as the code after it may rely on that.
 """
 
 from collections.abc import Callable, Iterator
@@ -49,9 +49,9 @@ class CountingProbe:
         return self._is_counting.get((id(loop.f_code), loop.f_lasti)) is not False
 
     def hand_out(self, batches: Iterator[Any], loop: FrameType) -> Iterator[Any]:
-        """Yield the batches to the script's loop, and find out in the loop's second run whether it counts.
+        """Yield batches to the script's loop, and detect in its second run whether it updates counters or fills lists.
 
-        The first run doesn't tell, as it makes the loop's variables.
+        A replay must run such a loop. The first run doesn't tell, as it makes the loop's variables.
         """
         self._codes[id(loop.f_code)] = loop.f_code
         loop_key = id(loop.f_code), loop.f_lasti

@@ -63,7 +63,7 @@ class ReplayedSteps:
         self._num_steps = 0  # replayed steps that `report` has not recorded yet
 
     def offer_steps(self, last_done: int | None) -> Generator["Step", None, bool]:
-        """Offer the steps that the journal has of a loop; returns whether the loop goes on, now with the state.
+        """Yield a loop's recorded steps to the script for a replay; return whether it then trains on in that loop.
 
         `last_done`: the step of a checkpoint that the script has loaded itself, counted within the loop if negative.
         """
@@ -95,7 +95,7 @@ class ReplayedSteps:
         return True
 
     def _skip(self, skipped: SkippedSteps, last_done: int, *, has_replayed_step: bool) -> None:
-        """Handle a skip of the journal: apply it, pass over it, or replay one of its steps first.
+        """Fast-forward a replay over a range of skippable steps; if none of the loop has run yet, replay one first.
 
         `last_done` is the step of a checkpoint that the script has loaded itself, or 0.
         """
@@ -213,7 +213,7 @@ class ReplayedSteps:
         reserve_heap(GROWTH * sum(weight.numel() * weight.itemsize for weight in local))
 
     def commit(self, step: "Step") -> None:
-        """End a replayed step: take its commit from the journal, and move the loop behind it if it had a pass."""
+        """End a replayed step: consume its commit event, and advance the data position if it had batches."""
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
@@ -224,7 +224,7 @@ class ReplayedSteps:
     # -- within a step -------------------------------------------------------------------------------------------
 
     def batches(self, step: "Step", caller: FrameType) -> Iterator[Any]:
-        """Replay a pass over a step's batches: yield stand-in batches if needed, then take the recorded results."""
+        """Replay a step's loop over batches: yield dummy batches if needed, then load the recorded results."""
         loop = self._loop
         replay = self._loop.replay
         step.passes += 1
@@ -267,9 +267,10 @@ class ReplayedSteps:
         return has_counted or may_count or self._is_thorough
 
     def probed(self, batches: Iterator[Any], caller: FrameType | None) -> Iterator[Any]:
-        """Return a worker's batches of a pass, wrapped in the `CountingProbe` if the script's loop can be probed.
+        """Wrap a step's batches so as to detect whether the script's loop over them updates counters or fills lists.
 
-        If the workers probe the loop, a replay needs no batch for that.
+        If the workers have found that it doesn't, a replay needs no batch. They are unchanged if the loop can't be
+        probed.
         """
         loop = self._loop
         if caller is None or is_of_product(caller.f_globals.get("__name__")) or not loop.replay.is_recorded:
@@ -281,10 +282,10 @@ class ReplayedSteps:
         return caller is None or self._probes.may_count(caller)
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:
-        """Yield the loop's first batch as often as the script sees a batch in this step.
+        """Yield the loop's first batch as a dummy in a replay, as often as the script sees a batch in this step.
 
-        Then the variables of the loop over batches exist, and no list that it fills is empty. A framework's hooks
-        behind the safe point get the rank's last batch.
+        Then the variables of the loop over batches exist, and no list that it fills is empty. If a replacement's replay
+        ends in this step, it gets the failed rank's last batch, which a framework's hooks will see.
         """
         loop = self._loop
         if self._batch is NO_BATCH:
@@ -323,7 +324,7 @@ class ReplayedSteps:
                     parameter.grad = None
 
     def show_gradients(self) -> bool:
-        """Put back the gradients that `before_optimizer` has hidden, and return whether there were any."""
+        """Restore the gradients that `before_optimizer` has hidden, and return whether there were any."""
         were_hidden = bool(self._hidden_gradients)
         while self._hidden_gradients:
             parameter, parameter.grad = self._hidden_gradients.pop()

@@ -157,7 +157,7 @@ class Buffers:
         return not present.is_cpu or not torch.equal(present, start_value)
 
     def begin(self) -> None:
-        """Record the present values of the buffers as those with which every batch of the pass starts."""
+        """Record the buffers' present values, with which every micro-batch of this gradient accumulation starts."""
         for statistics in self.statistics:
             statistics.begin()
         self._embeddings.begin()
@@ -180,7 +180,7 @@ class Buffers:
         self._large_digests.pop(index, None)
 
     def discard_batches(self) -> None:
-        """Forget what the batches of this pass have done to the buffers, as when they are to be computed again."""
+        """Forget what the micro-batches so far have done to the buffers, as when they are computed again."""
         for statistics in self.statistics:
             statistics.discard_batches()
         self._embeddings.discard_batches()
@@ -222,7 +222,7 @@ class Buffers:
         self.of_first_batch.buffers.update(enumerate(parameter_values, len(self._refs)))
 
     def _put_back(self, index: int) -> None:
-        """Give a module its original buffer tensor back, filled with the value from the start of the pass."""
+        """Restore a module's original buffer tensor, and its value from before the first micro-batch."""
         owner, name = self._refs[index]
         start_tensor = self._tensors[index]
         start_value = self._start_values[index]
@@ -239,7 +239,7 @@ class Buffers:
 
     @torch.no_grad()
     def commit(self, total: torch.Tensor | None, batches: int, first: FirstBatch) -> None:
-        """Set the buffers to the step's result.
+        """Set the model's buffers to their values after a step, combined over the micro-batches of all workers.
 
         Args:
             total: the sum of all workers' `own_sums`, or None if nothing has changed.
@@ -427,6 +427,10 @@ class StatisticsOfFirstRank(Counts):
         self._turn_of = turn_of
 
     def _summand(self, present: torch.Tensor, number: int) -> torch.Tensor:
+        """Return what a batch adds to the step's change of the running statistics; zeros unless it is rank 0's.
+
+        With gradient accumulation, the change is scaled by the decay that rank 0's later batches would apply to it.
+        """
         if (turn := self._turn_of(number)) is None:
             return torch.zeros_like(present)
         change = present - self.start_values
@@ -439,7 +443,10 @@ class StatisticsOfFirstRank(Counts):
 
 
 def _kept_share(norm: Any, count_before: torch.Tensor | int, turn: Turn) -> torch.Tensor:
-    """Return the share of a batch's change to a norm layer's statistics that is left at the end of the step."""
+    """Return the share of a batch's change to a norm layer's statistics that is left at the end of the step.
+
+    Each later micro-batch of rank 0 decays that change. `turn` is the batch's index among these, and their number.
+    """
     calls = (norm.num_batches_tracked - count_before).clamp(min=1).double()  # an instance norm counts none
     if norm.momentum is None:  # a cumulative average
         return (count_before + calls) / (count_before + turn.total * calls)
@@ -447,7 +454,11 @@ def _kept_share(norm: Any, count_before: torch.Tensor | int, turn: Turn) -> torc
 
 
 def _rule_in_norm(ref: BufferRef, *, follows_first_rank: bool) -> str:
-    """Return the default rule for a norm layer's buffer. In a script's own loop, floating-point ones get the mean."""
+    """Return how a norm layer's buffer is combined over a step's micro-batches by default.
+
+    Under a framework, running statistics follow rank 0, as with DDP. In a script's own loop, floating-point buffers get
+    the mean.
+    """
     buffer = _tensor_of(ref)
     if follows_first_rank:
         is_tracked = buffer is not None and ref[0]._buffers.get(COUNT) is not None

@@ -1,6 +1,6 @@
 """Attributes that a module sets together with a cache, such as the length up to which it has rotary embeddings.
 
-A cache is a buffer that a batch replaces, and that isn't saved or gets another shape. If only the buffer were put back,
+A cache is a buffer that a batch replaces, and that isn't saved or gets another shape. If only the buffer were restored,
 the attributes would describe a cache that the next batch doesn't find.
 
 So the numbers and tensors that such a batch sets as attributes of that module take the first batch's values, too.

@@ -100,7 +100,7 @@ class ForwardUpdatedParameters:
         return [(parameter._version, parameter.data_ptr() if self._copies_fit else 0) for parameter in self._names]
 
     def note_start_values(self) -> None:
-        """Record the parameters' present values, which `end_batch` restores after each batch of the pass."""
+        """Record the untrained parameters' values, which `end_batch` restores after each micro-batch."""
         if self._start_values:
             torch._foreach_copy_(self._start_values, [parameter.detach() for parameter in self._names])
         elif self._motion is not _Motion.STILL:

@@ -57,9 +57,9 @@ class LastStep:
         self._rank_variables = dict[int, bytes]()  # as they were together with these states
 
     def keep_variables(self) -> None:
-        """Keep the script's variables at the end of a training; the first two workers get those of every rank.
+        """Snapshot the script's variables at the end of a training, so that a checkpoint can still be written later.
 
-        Collective; raises PeerLost.
+        The first two workers get the variables of every rank. Collective; raises PeerLost.
         """
         loop = self._loop
         if not (this_worker.is_unedited and loop.ranks.are_several and loop.engine.has_whole_state):
@@ -77,7 +77,7 @@ class LastStep:
             self.script_state = script_state_of(loop, at_safe_point=True)
 
     def keep_object(self, kept_object: Any) -> None:
-        """Keep the present state of a kept object, and the script's variables, for checkpoints.
+        """Snapshot the state of a registered object (see `Job.keep`) and the script's variables, for checkpoints.
 
         A framework is about to change them in its last hooks, which a resumed run calls again.
         """
@@ -96,7 +96,7 @@ class LastStep:
             self._trained = self._copy_weights()
 
     def for_checkpoint(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Return a checkpoint's content, given the loop's present `state`; what was kept takes the place of that."""
+        """Return a checkpoint's content: the loop's present `state`, overridden by the end-of-training snapshots."""
         pairs = zip(self._loop.kept.objects, state["kept"], strict=True)
         kept = [self._object_states.get(id(kept_object), present) for kept_object, present in pairs]
         return state | {"kept": kept} | (self.script_state or script_state_of(self._loop))

@@ -20,7 +20,7 @@ def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
 
 
 def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
-    """Let the next loop, over this loader, begin at a `position` that a framework has saved.
+    """Resume the next loop over this data loader from a `position` that a framework's checkpoint contains.
 
     Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
     """

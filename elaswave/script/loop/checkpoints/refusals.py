@@ -4,7 +4,7 @@ The state is also saved if an error of an unedited script ends the job, as the c
 may be refused or fail, at any line. So the workers have no group here, and use files in the run folder.
 
 A worker with an error waits up to 2 s to hear whether the job ends, and the others wait for it. If the main worker
-fails behind a training loop, it saves in any case. What is saved depends on the job:
+fails after a training loop, it saves in any case. What is saved depends on the job:
 
 - Unsharded: the state as the script has left it. The step counts if the optimizer has stepped, so a scheduler or a
   counter may be one step off, and a message says so. If that checkpoint fails, `weights.pt` is saved in the run folder.
@@ -55,9 +55,10 @@ class LateRefusal:
         self._remedy = CHANGE_REFUSED
 
     def watch(self) -> None:
-        """Install the handler that saves on an uncaught error, once this worker has the state.
+        """Install the handler that saves a checkpoint on an uncaught error, once this worker has the state.
 
-        A refusal may come after the training, too. The handler doesn't keep the training in memory.
+        The script may be rejected as not elastic after the training, too. The handler doesn't keep the training in
+        memory.
         """
         exit_report.on_uncaught_error = partial(_save_if_alive, weakref.ref(self))
 
@@ -70,8 +71,9 @@ class LateRefusal:
             self.save(error)
 
     def save(self, error: BaseException) -> None:
-        """Save the state of a script that ends with an error, if that ends the job.
+        """Write an emergency checkpoint for a script that ends with an error, if that error ends the job.
 
+        The cause may be a refusal (elaswave rejects the script as not elastic) or an error, here or in another worker.
         The cause may be a refusal or an error, here or in another worker.
         """
         loop = self._loop
@@ -91,10 +93,10 @@ class LateRefusal:
             worker_log.error(f"the state could not be saved: {describe_failure(failure)}")
 
     def _save_after_refusal(self, folder: Path, error: ElasWaveError) -> None:
-        """Save the last state if an error of elaswave ends the job for a refusal, or for a script's error elsewhere.
+        """Save the last state if the job ends because the script was rejected as not elastic, or has failed elsewhere.
 
-        Marks in the run `folder` tell of other workers. Nothing is saved for a refusal after which the script may fall
-        back.
+        Marker files in the run `folder` say what has happened in other workers. Nothing is saved if the rejected script
+        may still fall back to a run without elasticity.
         """
         has_ended_by_error = type(error) is LaunchError and (folder / FAILED_FILE).exists()
         is_refused = is_refusal(error) or (folder / REFUSED_FILE).exists()
@@ -115,7 +117,7 @@ class LateRefusal:
         if loop.member.has_finished or self._ends_job(error):
             self._save_last(folder)
         elif this_worker.is_main and loop.status.present_step is None and loop.engine.computes_alone:
-            # Behind a loop the others may end the job without repeating what has failed here.
+            # After a loop the others may end the job without repeating what has failed here.
             self._save_share(folder, is_first=_create(self._saved_file(folder)))
 
     def _ends_job(self, error: Exception) -> bool:
@@ -179,7 +181,10 @@ class LateRefusal:
             self._save_weights(folder / WEIGHTS_FILE)
 
     def _collect_variables(self, folder: Path, *, is_first: bool) -> None:
-        """Give the worker that `is_first` the variables of every rank of an unsharded model, for its checkpoint."""
+        """Gather every rank's script variables, through files, on the worker that writes the emergency checkpoint.
+
+        That worker `is_first`. This is only for an unsharded model.
+        """
         ranks = self._loop.ranks
         if ranks.are_several and (point := ranks.snapshots.point) is not None:
             with omissions.tolerated(LACKS_RANKS):

@@ -84,9 +84,9 @@ class Checkpointing:
             self.save_step()
 
     def save_step(self) -> None:
-        """Save a checkpoint of the last step, on all workers with the state.
+        """Save a checkpoint of the last step; all active workers call this, and retry after a failure.
 
-        A missing rank has not ended the step, so the checkpoint is then put off until its replacement has joined.
+        A failed rank has not ended the step, so the checkpoint is then postponed until its replacement has joined.
         """
         loop = self._loop
 
@@ -173,10 +173,10 @@ def loop_to_resume(loop: "Loop") -> int:
 
 
 def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
-    """Return what the script's data may depend on (see `start_seed`) from the checkpoint that the run will resume.
+    """Return the manifest's scalars, such as the initial seed, of the checkpoint that the run will resume.
 
-    This is read before the checkpoint is loaded. The result is empty if there is no checkpoint, or if it can't be used;
-    the first worker reports such a checkpoint.
+    The script's data may depend on them; see `start_seed`. This is read before the checkpoint is loaded. The result is
+    empty if there is no checkpoint, or if it can't be used; the first worker reports such a checkpoint.
     """
     with suppress(ElasWaveError, OSError):
         if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
@@ -422,10 +422,10 @@ class StateSaver:
         return kept_file.read(folder)
 
     def _why_other_training(self, script_seed: int, manifest: Manifest) -> str:
-        """Return why a checkpoint belongs to another training; empty if it fits.
+        """Return why a checkpoint belongs to another training, so that auto-resume skips it; empty if it fits.
 
-        A checkpoint may have more models, from a later loop. Some scripts have a new seed whenever they start, so the
-        seed tells only a training that has done its last step from another.
+        A checkpoint may contain more models, from a later loop. Some scripts choose a new seed whenever they start, so
+        the seed is compared only if the checkpoint's training has done its last step.
         """
         same_model = _has_model(manifest, self._kept)
         settings = self._settings(script_seed)

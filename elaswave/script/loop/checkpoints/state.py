@@ -77,7 +77,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
 
 
 def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
-    """Move the loop to the step, seeds and next batch of a state, and adopt its rules."""
+    """Move the loop to the step, seeds and next batch of a saved state, and adopt its compatibility settings."""
     seed, script_seed = state.get("seed", (loop.member.config.training.seed, loop.cursor.script_seed))
     loop.move_to(
         state["step"], seed=seed, script_seed=script_seed, steps_before=state["before"], next_batch=state.get("place")
@@ -88,9 +88,10 @@ def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 
 def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
-    """Adopt the numerics, attention and rules of a saved state or position.
+    """Adopt a checkpoint's backward-compatibility settings: numerics, attention kernel, data order, norm statistics.
 
-    The first worker warns of what differs from the release that has saved it.
+    So a run that an earlier release has begun continues with the same bits. The first worker warns of what has been
+    corrected since that release.
     """
     loop.gradients.adopt_marks(saved)
     loop.kernels.adopt_marks(saved)
@@ -143,9 +144,10 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 
 def script_state_of(loop: "Loop", *, at_safe_point: bool = False) -> dict[str, Any]:
-    """Return what checkpoints have beyond `state_of`: the journal and the script's variables.
+    """Return the script's part of a checkpoint, beyond `state_of`: the journal (replay log) and its variables.
 
-    New workers get these by a replay. `at_safe_point`: the script has gone on since its ranks' variables were taken.
+    New workers get these by a replay. `at_safe_point`: the script has run on since the last snapshot of its ranks'
+    variables.
     """
     with omissions.tolerated(LACKS_VARIABLES):
         return _whole_script_state(loop, at_safe_point=at_safe_point or loop.ranks.is_waiting)
@@ -172,7 +174,7 @@ def _whole_script_state(loop: "Loop", *, at_safe_point: bool) -> dict[str, Any]:
 
 
 def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
-    """Take the journal of the checkpoint that the training goes on from, and hold the script's variables for later.
+    """Load the journal (replay log) of the checkpoint being resumed, and hold the script's variables for later.
 
     `checkpoint` has at least the entries about the script; `restore_script_state` sets the variables.
     """
@@ -190,7 +192,10 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
 
 
 def restore_script_state(loop: "Loop") -> None:
-    """Give the script of a resumed run its variables, once it has come to the place of its checkpoint."""
+    """Restore the script's variables in a resumed run, once the script has reached the checkpoint's loop.
+
+    This includes the variables of each rank. Warnings name what the checkpoint lacks.
+    """
     inherited = loop.checkpointing.inherited_script_state
     loop.checkpointing.inherited_script_state = {}
     if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
@@ -218,9 +223,9 @@ def restore_script_state(loop: "Loop") -> None:
 
 
 def _by_view_rank(loop: "Loop", of_ranks: Mapping[int, Any]) -> dict[int, Any]:
-    """Return the ranks' values by rank in the view, in place of the script's rank.
+    """Return per-rank values keyed by the rank in the membership view, in place of the rank that the script sees.
 
-    After a restart, the main worker may have any rank of the view. It will change places with rank 0.
+    After a restart, the main worker may have any rank of the view. It will swap ranks with rank 0.
     """
     view = loop.member.view
     main_rank = (view and view.rank_of(view.main)) or 0

@@ -77,7 +77,10 @@ class StateComparison:
         return self._digests.pending_reads()
 
     def report(self) -> dict[str, Any]:
-        """Return the digests that the workers compare. A new worker lacks that of its weights in its first step."""
+        """Return the hashes of this worker's weights and buffers, which are compared to detect diverged replicas.
+
+        A new worker lacks the hash of its weights in its first step.
+        """
         results = self._digests.results()
         trained = bytes(parameter.requires_grad for parameter in self._kept.parameters())
         return {
@@ -121,9 +124,9 @@ class StateComparison:
         return f". Or the optimizer rounds otherwise on another kind of machine: {machines[0]}; but also {machines[1]}"
 
     def _leave_out_new_members(self, reports: Sequence[dict[str, Any]]) -> None:
-        """Drop the later members whose state differs, if the oldest members agree with each other.
+        """Evict the workers that joined later and whose weights differ, if the oldest workers agree with each other.
 
-        Those that differ raise Differs, and the others PeerLost.
+        The evicted workers raise Differs, and the others PeerLost.
         """
         workers = self._workers
         joined_at = workers.gather("tells when it has joined", workers.agreements_at_joining)

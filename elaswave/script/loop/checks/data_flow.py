@@ -159,7 +159,7 @@ def find_carried_state(first: DataFlow, second: DataFlow) -> str:
 
 
 def _first_read_of_noise(first: DataFlow, second: DataFlow) -> float:
-    """Return the number of the first call at which the host has read a noisy value, or infinity.
+    """Return the number of the first operation whose nondeterministic result the host has read, or infinity.
 
     From this call on, other numbers and operations prove nothing: they may follow from a noisy count of tokens.
     """

@@ -102,7 +102,7 @@ class Hints:
             self.tell("idle", text)
 
     def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int, ranks: int) -> None:
-        """Warn of buffers that every batch changes, if a step loses some of the changes that one rank would keep."""
+        """Warn of buffers that every forward pass changes, if a step keeps fewer of these changes than DDP would."""
         refs = buffers.changing_without_rule
         if self.expects_own_buffers and ranks > 1 and (refs or buffers.statistics):
             self.tell_any_script("broadcast", BUFFERS_OF_FIRST)

@@ -108,7 +108,7 @@ class Rechecks:
 
     @property
     def reviews_determinism(self) -> bool:
-        """Whether a failed determinism check is reviewed by the other workers.
+        """Whether all workers recompute a batch that has given two different gradients on one worker, and vote.
 
         That needs a majority, which could tell a faulty processor from a script whose batches don't repeat.
         """
@@ -117,9 +117,9 @@ class Rechecks:
         return has_majority and loop.member.step > 0 and self.referee.share > 0 and self._can_swap_batches
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
-        """Return which batches of a step are computed again to detect wrong results.
+        """Return which batches of a step a second worker recomputes, to detect silent data corruption.
 
-        They are those that the referee has chosen at random, as far as this loop can repeat batches.
+        They are those that `referee` has sampled at random, as far as this loop can repeat batches.
         """
         checks = self.referee.checks_of(self._loop.cursor.seed, step, num_batches, self._num_teams)
         ranks = self._loop.ranks
@@ -135,9 +135,10 @@ class Rechecks:
         return replace(checks, batches=tuple(number and number % size for number in checks.batches))
 
     def _checks_of_newcomers(self, step: int, num_batches: int) -> Checks | None:
-        """Return reduced checks for a step that is checked only because of new workers; otherwise None.
+        """Return a reduced plan of recomputed batches for a step that is verified only because workers have joined.
 
-        It is None, too, if all workers have to compute for that.
+        Only the new workers' batches are then recomputed, to detect faulty hardware. Returns None if the step needs the
+        full check, in which all workers recompute a batch.
         """
         loop = self._loop
         docket = self.referee.docket
@@ -158,7 +159,7 @@ class Rechecks:
 
     @property
     def _may_repeat_batches(self) -> bool:
-        """Whether batches may be computed again for a check.
+        """Whether batches may be computed a second time to detect silent data corruption.
 
         While a framework's script has all ranks, they may only on request. A framework's loop also checks new
         workers, and scripts that import their adapter. They never may if the batches of the script's own loop call
@@ -185,7 +186,7 @@ class Rechecks:
         return [number for number in self._checks_of(step, num_batches).batches[turn : turn + 1] if number is not None]
 
     def begin_training(self) -> None:
-        """Start the checks for wrong results on an initial worker, with a digest of the initial state if unsharded.
+        """Start the detection of silent data corruption, with a hash of the initial weights and seed if unsharded.
 
         A sharded state would lack shards if fewer workers started the script.
         """
@@ -197,9 +198,10 @@ class Rechecks:
         self.referee.begin_training(digest_state if loop.engine.computes_alone else None)
 
     def begin_pass(self, step: int, num_batches: int, *, is_first: bool) -> None:
-        """Plan the checks of a new pass, and drop an inquiry that an abandoned step has left open.
+        """Plan which batches are recomputed to detect data corruption, at the start of a pass over a step's batches.
 
-        `is_first`: it is the step's first pass.
+        An unfinished search for a faulty worker (an inquiry) of an abandoned step is dropped. `is_first`: it is the
+        step's first pass.
         """
         if is_first:
             self.num_compared = 0
@@ -211,7 +213,10 @@ class Rechecks:
             self.skip_drawn_checks(step)
 
     def begin_anew(self, step: int, num_batches: int) -> None:
-        """Forget the results of this pass, and plan which batches this worker computes for a check or an inquiry."""
+        """Discard the gradient hashes so far, and plan which batches this worker recomputes to detect corruption.
+
+        After a mismatch, all workers recompute the disputed batch to find the faulty one; that is an inquiry.
+        """
         self._results = {}
         self._step = step
         self._num_batches = num_batches
@@ -231,9 +236,9 @@ class Rechecks:
             self.pending = [*map(Recheck, self.batches_in(step, num_batches))] if self._checks.batches else []
 
     def rely_on_sums(self) -> None:
-        """Drop the batch that would check a new worker, as the sums of an interrupted pass can tell the same.
+        """Cancel the recomputation that would verify a new worker, as gradient sums from before a failure can do so.
 
-        The pass then counts only after `confirm_sums`. All workers call both.
+        The step's gradients then count only after `confirm_sums`. All workers call both.
         """
         self._checks = replace(self._checks, batches=())
         self.pending = []
@@ -252,17 +257,17 @@ class Rechecks:
         return ""
 
     def note_noise(self) -> None:
-        """Stop the checks, as kernels are not deterministic and no worker repeats the bits of another.
+        """Stop the checks for silent data corruption, as kernels are nondeterministic and results would never match.
 
-        If the user has asked for checks, they go on and give their verdict on that.
+        If the user has asked for these checks, they go on and report the mismatch.
         """
         if not self.referee.is_asked_for:
             self.referee.docket = replace(self.referee.docket, is_stopped=True)
 
     def skip_drawn_checks(self, step: int) -> None:
-        """Cancel this pass's rechecks if they were only picked at random.
+        """Cancel this step's recomputations for corruption detection if they were only sampled at random.
 
-        All workers compute the pass anew after a failure, and a check would delay it further.
+        All workers compute the step again after a failure, and a check would delay it further.
         """
         docket = self.referee.docket
         if self._chance_of_check() < 1 and docket.inquiry is None and not docket.forces(step):
@@ -292,7 +297,7 @@ class Rechecks:
         return [read for results in self._results.values() for digests in results for read in digests.pending_reads()]
 
     def report(self) -> dict[str, Any]:
-        """Return this worker's digests by batch, and whether it checks the sums. It is empty in most steps."""
+        """Return this worker's gradient hashes by batch, and whether it verifies the all-reduce; mostly empty."""
         if self._checks is NO_CHECKS and not self._results:
             return {}
         totals = {str(number): [digests.total for digests in results] for number, results in self._results.items()}
@@ -301,9 +306,9 @@ class Rechecks:
     # -- the results of all workers: each method returns a ruling if the pass can't go on as it is ---------------
 
     def review_weights(self, states: Sequence[Mapping[str, Any]]) -> Ruling | None:
-        """Compare the workers' weights after the last step, and return a ruling if they are wrong.
+        """Compare the hashes of all workers' weights, and return the action to take if they show data corruption.
 
-        A ruling says what the job does about a wrong result. `states` are the reports of `StateComparison`.
+        Returns None otherwise. `states` are the reports of `StateComparison`.
         """
         loop = self._loop
         digests = {state["weights"] for state in states} - {""}
@@ -327,9 +332,9 @@ class Rechecks:
         return sum(number is not None for number in failed_checks) == 1 and self.reviews_determinism
 
     def review_determinism(self, failed_checks: Sequence[int | None]) -> Ruling | None:
-        """Return a ruling that lets all workers compute a batch whose determinism check has failed on just one of them.
+        """Make all workers recompute a batch that has given two different gradients on just one of them.
 
-        Returns None unless `doubts_processor` holds, which also explains `failed_checks`.
+        Returns that decision, or None unless `doubts_processor` holds, which also explains `failed_checks`.
         """
         if not self.doubts_processor(failed_checks):
             return None
@@ -340,10 +345,13 @@ class Rechecks:
         return self.referee.set_inquiry(workers, max(number or 0 for number in failed_checks))
 
     def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> Ruling | None:
-        """Compare the digests of repeated batches, and return a ruling if they differ or an inquiry is open.
+        """Compare the gradient hashes of batches that two workers have computed, to detect silent data corruption.
 
-        `had_results`: the repetitions had the true results of their collectives. Guesses do as well, unless the
-        gradients depend on them.
+        Returns the action to take (a ruling), or None if all is well. A mismatch starts an inquiry: all workers
+        recompute that batch, and the next call votes on who is faulty.
+
+        `had_results`: the recomputed batches got the true results of their collectives. Guessed results do as well,
+        unless the gradients depend on them.
         """
         loop = self._loop
         referee = self.referee
@@ -390,9 +398,9 @@ class Rechecks:
         return all(report.get("audits_sums") for report in reports)
 
     def review_sums(self, own_digests: SumDigests | None) -> Ruling | None:
-        """Compare the digests of the gradient reduction among the workers, and return a ruling if it was wrong.
+        """Verify the gradient all-reduce by comparing hashes among the workers; return the action if it was corrupt.
 
-        `own_digests` is None if this pass has no such check.
+        `own_digests` is None if this step has no such check.
         """
         if own_digests is None:
             return None
@@ -409,14 +417,20 @@ class Rechecks:
         return self.referee.rule_on(loop.workers, finding, chance, steps_repeat=steps_repeat)
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
-        """Count the compared batches of a pass that all have agreed on, and postpone the checks that it has missed."""
+        """Count the batches that were verified by recomputation, once all workers have accepted the step's gradients.
+
+        A new worker's verification that was missed is postponed.
+        """
         self.num_compared += self._by_sums is _CheckBySums.CONFIRMED
         if any(reports):
             self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
             self._postpone_missed_checks(reports)
 
     def _postpone_missed_checks(self, reports: Sequence[Mapping[str, Any]]) -> None:
-        """Move the check of a new worker to the next step if it was missed, as the checking worker may have failed."""
+        """Verify a new worker's gradients in the next step if nobody has recomputed its batch in this one.
+
+        The verifying worker may have failed.
+        """
         loop = self._loop
         newcomers = self.referee.docket.newcomers_in(self._step)
         results = [report.get("results", {}) for report in reports]
@@ -433,10 +447,10 @@ class Rechecks:
         return self._checks is not NO_CHECKS and self.referee.share > 0 and step is not None and step.whole
 
     def refuse_update(self, suspects: tuple[str, ...], step: int) -> None:
-        """Take back a step that doesn't count yet, in which the suspects' optimizers are outvoted.
+        """Roll back an uncommitted step in which the suspects' optimizers gave other weights than the majority's.
 
-        All workers call this. One suspect leaves; the others go back to a checkpoint, or raise PeerLost. With several
-        there is no majority, and the job ends.
+        All workers call this. A single suspect is evicted; the others go back to a checkpoint, or raise PeerLost. With
+        several suspects there is no majority, and the job ends.
         """
         workers = self._loop.workers
         self._loop.move_to(step - 1)
@@ -449,10 +463,9 @@ class Rechecks:
 
 
 def _results_of_teams(reports: Sequence[Mapping[str, Any]], partners: int) -> list[dict[str, list[int]]]:
-    """Return for each team, by batch, the digest of each computation.
+    """Return the gradient hashes of each model-parallel group, by batch, with one hash for each computation.
 
-    A team is `partners` consecutive workers that compute a batch together. Its digest combines those that they have
-    reported of their own gradients.
+    Such a group (a team) is `partners` consecutive workers. Its hash combines the hashes of their own gradients.
     """
     results = [report.get("results", {}) for report in reports]
     teams = [results[first : first + partners] for first in range(0, len(results), partners)]

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 class RoundPosition(NamedTuple):
     """The round in which a collective is called, and whether that is before the work of its batch.
 
-    With `precedes_batch` it comes behind the backward pass of the batch before, or in a hook that runs once in a step.
+    With `precedes_batch` it comes after the backward pass of the batch before, or in a hook that runs once in a step.
     The pauses for hooks between rounds count as the rounds -1, -2 and so on.
     """
 
@@ -113,7 +113,10 @@ class BatchCollectives:
 
     @contextmanager
     def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
-        """Answer the collectives of this batch within the context, and keep its calls for `review` if it `is_own`."""
+        """Track the collectives that the script calls while it computes a micro-batch in this context.
+
+        If the batch `is_own`, and no mere repetition, its calls are kept so that `review` can check guessed results.
+        """
         self._batch = batch = OpenBatch(number, is_own)
         try:
             yield
@@ -127,7 +130,10 @@ class BatchCollectives:
 
     @contextmanager
     def between_rounds(self, number: int) -> Iterator[None]:
-        """Answer the collectives of the hooks that all workers call before the round of this batch."""
+        """Track the collectives of the framework hooks that run between two gradient accumulation substeps.
+
+        `number` is a batch of the substep (round) that follows.
+        """
         self._num_pauses += 1
         with assigned(self, _batch=OpenBatch(number, is_own=False, is_between_rounds=True)):
             yield
@@ -152,9 +158,11 @@ class BatchCollectives:
 
     @property
     def only_gathers_values(self) -> bool:
-        """Whether the present pass is unlikely to count, so that its batches may be `cut_short`.
+        """Whether the batches now run only to learn the inputs of their collectives, and so may skip backward.
 
-        All workers find the same, as those of a sharded model need each other for a backward pass.
+        With fewer workers than ranks, the results of collectives are first guessed. If guesses were wrong before, the
+        batches will probably be recomputed. All workers find the same answer, as those of a sharded model need each
+        other for backward.
         """
         loop = self._loop
         is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
@@ -177,7 +185,7 @@ class BatchCollectives:
         return self.has_called
 
     def begin_anew(self, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
-        """Forget the calls of this pass, as its batches are computed again.
+        """Forget the recorded collective calls, as the step's batches are computed again.
 
         `knowledge` is what `review` has returned, if a wrong guess is the reason.
         """
@@ -189,9 +197,9 @@ class BatchCollectives:
             self._knowledge |= knowledge
 
     def end_pass(self) -> None:
-        """Forget the calls of a finished pass, and keep its results as the next pass's guesses.
+        """Reset the tracking of collectives after a pass over a step's batches, and keep their results as guesses.
 
-        A guess answers a collective for which the other ranks' values aren't known yet.
+        A guess is returned from a later collective for which the other ranks' values aren't known yet.
         """
         self._forget_calls()
         self._doubt_results()
@@ -225,8 +233,9 @@ class BatchCollectives:
             self._stored_ranks.note_gather()
 
     def gather(self, call: str, value: Any, size: int, combine: Combine | None = None) -> list[Any] | None:
-        """Return the values of all `size` ranks for a collective in a batch; guesses if they can't be exchanged now.
+        """All-gather a value for a collective that the script calls in a micro-batch, or guess the other ranks' values.
 
+        A guess is needed if a worker computes the batches of several ranks in turn. `review` checks it afterwards.
         `call` begins with the collective's name, and `value` is this rank's part. Returns None if the call is no part
         of a batch's work, and the others can't answer it. With `combine`, exchanged values are replaced by its result.
         """
@@ -254,9 +263,9 @@ class BatchCollectives:
         return attempt.gather(name, value)
 
     def gather_counts(self, own_counts: list[Any]) -> list[Any]:
-        """Return the counts that real ranks exchange before their batches; none if some ranks are given up.
+        """All-gather the ranks' counts, such as tokens per batch; return none if the job goes on without a rank.
 
-        They are logged like a collective's result, for a replacement that joins later in the pass.
+        They are logged like a collective's result, for a replacement that joins later in the step.
         """
         while self._loop.ranks.are_several and not self._known(COUNTS).num_certain:
             if (values := self._exchange("counts", own_counts)) is not None:
@@ -265,7 +274,7 @@ class BatchCollectives:
         return [count for result in known.results[: known.num_certain] for part in result.values for count in part]
 
     def meet(self, size: int) -> bool:
-        """Wait for all `size` ranks if each has a worker that comes to this place, and return whether they have met.
+        """Run a barrier within a micro-batch if each of the `size` ranks has a worker; return whether it has run.
 
         Nothing is recorded, so a batch that is computed again needn't make this call.
         """
@@ -283,10 +292,10 @@ class BatchCollectives:
         return self._knowledge.get(place, Knowledge())
 
     def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
-        """Return whether a collective of this batch can be exchanged now, so that no guess is needed.
+        """Return whether a collective in this micro-batch can really communicate now, so that no result is guessed.
 
-        For that, each of the `size` ranks needs a worker that comes to the same call. Real ranks wait for a missing
-        one.
+        For that, each of the `size` ranks needs a worker that reaches the same call. While each worker is exactly one
+        rank, the survivors wait for a failed one. A round is one micro-batch of each rank.
         """
         loop = self._loop
         assignment = loop.assignment
@@ -309,9 +318,9 @@ class BatchCollectives:
         return is_shown and not (self._is_repeated or loop.ranks.whole)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:
-        """Try to exchange a collective's values with all ranks, and return them; None if a rank has failed.
+        """All-gather a collective's values from all ranks, and return them; None if a rank has failed.
 
-        This needs no agreement: a real rank that is interrupted, or comes later, gets the result from another one.
+        No barrier confirms this: a rank that is interrupted, or joins later, gets the result from another one.
         """
         loop = self._loop
         if loop.ranks.missing:
@@ -332,7 +341,7 @@ class BatchCollectives:
     # -- when all batches are computed -------------------------------------------------------------------------
 
     def report(self) -> list[Any] | None:
-        """Return this worker's input to `review`; None if it knows of no collectives in batches."""
+        """Return this worker's summary of the collectives in its batches, for `review`; None if it knows of none."""
         has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
         size = self.round_size or self._own_round_size
         if not size:
@@ -341,10 +350,10 @@ class BatchCollectives:
         return [size, self._has_script_called, has_guesses, stored_ranks, self._has_results]
 
     def review(self, reports: Sequence[Any]) -> dict[RoundPosition, Knowledge] | None:
-        """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
+        """Check the guessed results of the batches' collectives against the true values, given each worker's `report`.
 
-        Returns what is known for a further pass if the batches must be computed again; otherwise None. Collective;
-        raises PeerLost.
+        Results are guessed while there are fewer workers than ranks. Returns the results known so far if the batches
+        must be computed again; otherwise None. Collective; raises PeerLost.
         """
         if not any(reports):
             return None
@@ -366,7 +375,10 @@ class BatchCollectives:
         self._are_of_script |= are_of_script
 
     def _gather_round_results(self) -> dict[RoundPosition, Knowledge]:
-        """Gather the calls of all batches, and return each round's results and how many are certain. Collective."""
+        """All-gather the collective calls of all batches, and return their results by gradient accumulation substep.
+
+        Each substep (round) also says how many of its results are certain. Collective.
+        """
         loop = self._loop
         own = {
             number: [[[*call] for call in calls], finished] for number, (calls, finished, _) in self._reports.items()
@@ -392,9 +404,10 @@ class BatchCollectives:
         self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
 
     def recover(self, of_members: Sequence[Sequence[Any]]) -> None:
-        """Merge the `state` of all members after a failure.
+        """Merge what all workers know about the batches' collectives (their `state`) after a failure.
 
-        Unless ranks wait, the members may be at any batches and know different results, so these become guesses.
+        Unless the survivors wait for a replacement, they may be at any batches and know different results. These are
+        then only used as guesses.
         """
         for size, are_of_script, has_guessed_wrong, _ in of_members:
             self._learn(size, are_of_script)

@@ -86,9 +86,10 @@ def _layout_of(value: Any) -> list[Any]:
 
 
 def after_pass(reports: Sequence[Report]) -> Knowledge:
-    """Return the results of a round's collectives after a pass, and how many are certain, given each rank's calls.
+    """Return the results of the collectives in one micro-batch per rank, from the inputs that each rank has recorded.
 
-    A round has one batch of each rank. A result is certain if all calls before it were answered rightly on every rank.
+    The ranks ran one after another, with guessed results. A result is certain if all guesses before it were right on
+    every rank, and the return value says how many are.
     """
     by_call = [*zip(*(report.calls for report in reports), strict=False)]
     results = [Result(calls[0].name, [call.value for call in calls]) for calls in by_call]
@@ -127,9 +128,10 @@ class Attempt:
         self._may_guess = True
 
     def run(self, compute: Callable[[], Any]) -> Report:
-        """Call `compute`, and return its report, which is unfinished if a collective got no answer.
+        """Run a rank's batch by `compute`, and return the collectives that it has called, with its result.
 
-        It is also unfinished after an error that a guessed result may have caused.
+        The report is unfinished if a collective had no known result, or after an error that a guessed result may have
+        caused.
         """
         try:
             return Report(self.calls, True, compute())
@@ -149,7 +151,7 @@ class Attempt:
         return assigned(self, _may_guess=False)
 
     def gather(self, name: str, value: Any) -> list[Any]:
-        """Record this rank's call, and return the values of all ranks: certain ones if known, or else a guess.
+        """Emulate an all-gather: record this rank's value, and return all ranks' values if known, or else a guess.
 
         For a certain result whose values are combined, the list has only that one.
         """

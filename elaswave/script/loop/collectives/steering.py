@@ -1,4 +1,4 @@
-"""Keeps a collective that lacks a rank from steering the training, as through a scheduler or an early stop.
+"""Keeps a collective that lacks a rank from affecting the training, as through a scheduler or an early stop.
 
 A value can stand in for the missing one if the script only logs the result, or if the ranks have never differed there.
 Otherwise the job needs all its ranks, and saves and ends if it can't have them.
@@ -65,7 +65,7 @@ class Site:
 
 
 class Steering:
-    """Tracks which of the script's collectives may steer the training, and so must not lack a rank.
+    """Tracks which of the script's collectives may affect the training, and so must not lack a rank.
 
     Attributes:
         why_unshrinkable: why the training must not go on without a rank, as all workers have learned between two steps.
@@ -110,7 +110,7 @@ class Steering:
         return self._sites.setdefault(key, site)
 
     def note_true_values(self, site: Site, values: Collection[Any]) -> None:
-        """Record whether the values of all ranks differ at a site whose result may steer the training.
+        """Record whether the ranks give different values to a collective whose result may affect the training.
 
         They are compared only at the 1st, 2nd, 4th and so on visit, as that waits for a device.
         """
@@ -120,9 +120,10 @@ class Steering:
             self.finding = self.finding or str(site)
 
     def review_stand_in(self, site: Site, frame: FrameType | None, present: Collection[Any]) -> str:
-        """Return the warning, if one is due, for a collective's result that is made without a missing rank.
+        """Check whether a collective's result may be computed without a failed rank, and return a warning or "".
 
-        Raises NotElastic if the training must not go on with it. `present` has the values that it is made from.
+        Raises NotElastic if the result may affect the training, as through early stopping, and the ranks' values may
+        differ. `present` has the surviving ranks' values.
         """
         if not site.escape:
             return ""

@@ -49,7 +49,10 @@ class StoredRanks:
             self._comparison = _Comparison.DUE
 
     def report(self, assignment: BatchAssignment) -> list[str] | None:
-        """Return the attributes of the kept modules that equal this worker's rank, if the comparison is due."""
+        """Return the models' int attributes that equal this worker's rank, as they may be a cached `get_rank()`.
+
+        Returns None unless the comparison is due.
+        """
         if self._comparison is not _Comparison.DUE:
             return None
         rank = assignment.turn
@@ -62,9 +65,10 @@ class StoredRanks:
         ]
 
     def review(self, reports: Sequence[Sequence[str] | None], ranks: "Ranks") -> None:
-        """Warn of an attribute that all workers report; raise NotElastic if the script should and can fall back.
+        """Warn of a model attribute that holds the rank on every worker, or raise NotElastic so the script falls back.
 
-        It needn't if survivors wait for a replacement, as in a script's own loop.
+        A cached rank is wrong when a survivor computes a failed rank's batch. No fallback is needed if survivors wait
+        for a replacement, as in a script's own loop.
         """
         if self._comparison is _Comparison.DUE:
             self._comparison = _Comparison.DONE

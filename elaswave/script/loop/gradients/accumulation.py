@@ -23,7 +23,7 @@ class Committed(NamedTuple):
 class UnusedGradients:
     """Follows steps whose gradients the script has neither given to an optimizer nor zeroed.
 
-    Plain torch would add them to those of the next step. A script that zeroes gradients behind its next update relies
+    Plain torch would add them to those of the next step. A script that zeroes gradients after its next update relies
     on that. It is refused if it does so from the start of its loop, or twice in a row. Otherwise it may only have left
     out a bad step, and is told what has happened.
     """
@@ -36,6 +36,7 @@ class UnusedGradients:
         self.begin_loop()
 
     def begin_loop(self) -> None:
+        """Reset the tracking of steps whose gradients no optimizer has used, for a new training loop."""
         self._gradient_before_loop = self._smallest_gradient()
         self._is_updated = False  # an optimizer has stepped since the last commit
         self._committed: Committed | None = None

@@ -48,7 +48,7 @@ class CarriedGradients:
         self._watched = {number: (gradient, gradient._version) for number, gradient in self._present().items()}
 
     def show(self) -> None:
-        """Put the carried gradients into `.grad` for the script's code, which runs up to its next backward pass."""
+        """Put the gradients accumulated in earlier steps into `.grad`, for the script to see until its backward."""
         if self._are_shown:
             return
         self._are_shown = True
@@ -64,7 +64,7 @@ class CarriedGradients:
         self._watch()
 
     def hide(self) -> None:
-        """Take what the script has left of the carried gradients out of `.grad`, and put back what `show` displaced."""
+        """Move the gradients accumulated in earlier steps out of `.grad`, and restore those that `show` displaced."""
         if self._are_shown and self.is_on:
             self._hidden = self._present()
             for number, parameter in enumerate(self._kept.parameters()):
@@ -74,7 +74,10 @@ class CarriedGradients:
         self._watched = {}
 
     def add(self) -> None:
-        """Add the carried gradients to the reduced ones of a step. The carried ones stay until the step counts."""
+        """Add the gradients accumulated in earlier steps to this step's all-reduced ones in `.grad`.
+
+        The earlier ones are kept until the step is committed.
+        """
         if self._replay.is_on:
             return
         parameters = self._kept.parameters() if self._hidden else []
@@ -112,7 +115,7 @@ class CarriedGradients:
         clear_gradients(self._kept.parameters())
 
     def state(self, *, is_used: bool) -> dict[str, Gradients]:
-        """Return the carried gradients as entries for the state of the loop.
+        """Return the gradients accumulated since the last optimizer step, as entries for a checkpoint or new worker.
 
         `is_used`: an update within the present step has used the earlier ones.
         """
@@ -123,7 +126,7 @@ class CarriedGradients:
         return {KEY: {} if is_used else self._hidden}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Take the carried gradients from a loop's state; if it has none, stop carrying gradients over."""
+        """Load the gradients accumulated across steps from a loop's state; if it has none, stop accumulating."""
         if KEY not in state and not self.is_on:
             return
         parameters = self._kept.parameters()

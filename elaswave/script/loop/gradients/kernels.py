@@ -72,7 +72,7 @@ class Kernels:
     # -- a run keeps the attention with which it has begun ---------------------------------------------------------
 
     def begin_run(self, *, has_loaded_scales: bool) -> None:
-        """Choose the attention for a run that begins without a saved position.
+        """Choose the deterministic attention implementation for a run that doesn't resume from a saved position.
 
         If the script has loaded optimizers that `job.save` has written, it is the one that they name.
         """
@@ -109,12 +109,12 @@ class Kernels:
         self.attention = "" if problem else name
         return problem
 
-    # -- its price -------------------------------------------------------------------------------------------------
+    # -- its overhead ----------------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Measure the cost of deterministic kernels once, on the main worker.
+        """Measure the overhead of deterministic kernels once, on the main worker.
 
-        It counts the calls of one step, and times them before the next.
+        It counts the kernel calls of one step, and times them before the next.
         """
         if self._num_steps > COUNTED_STEP or self._status.is_catching_up:
             return

@@ -51,16 +51,16 @@ class RankGradients:
         clear_gradients(self._parameters)
 
     def show(self) -> None:
-        """Give the script the gradients in `.grad`, if their rank has a further batch, until `take_back`."""
+        """Expose a rank's partly accumulated gradients in `.grad` between two micro-batches, until `take_back`."""
         if self.has_begun:
             self._versions = {index: gradient._version for index, gradient in self._sums.items()}
             for index, gradient in self._sums.items():
                 self._parameters[index].grad = gradient
 
     def take_back(self) -> bool | None:
-        """Set aside what the script has left of the gradients, and return whether it has changed them.
+        """Move the accumulated gradients out of `.grad` again, and return whether the script has changed them.
 
-        Returns None if they weren't shown.
+        Returns None if `show` had not put them there.
         """
         shown, versions = self._sums, self._versions
         if versions is None:

@@ -18,7 +18,10 @@ ATTENTION_KEY = "elaswave_attention"  # there, too, unless the run has torch's o
 
 
 def with_scales(value: Any, steps_done: int, exponents: Sequence[int], attention: str = "") -> Any:
-    """Return a value of the script with the scales added to each optimizer state in it. The original isn't changed."""
+    """Return a copy of a value to be saved, with the gradient sums' fixed-point scales in each optimizer state dict.
+
+    A run that loads it then continues with the same bits.
+    """
     if type(value) in (list, tuple):
         return type(value)(with_scales(part, steps_done, exponents, attention) for part in value)
     if type(value) is not dict:
@@ -33,7 +36,7 @@ def with_scales(value: Any, steps_done: int, exponents: Sequence[int], attention
 
 
 def take_scales(optimizers: Iterable[Optimizer], steps_done: int) -> list[int] | None:
-    """Remove the scales from optimizers that have loaded some; returns those that were saved after so many steps."""
+    """Pop the gradient sums' fixed-point scales from loaded optimizers, and return those saved after `steps_done`."""
     marks = [group.pop(KEY) for optimizer in optimizers for group in optimizer.param_groups if KEY in group]
     rows = [mark if isinstance(mark, list) else json.loads(*mark) for mark in marks if mark]  # older files have lists
     return next((exponents for saved_after, *exponents in rows if saved_after == steps_done), None)

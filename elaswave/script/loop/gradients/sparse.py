@@ -1,4 +1,4 @@
-"""Sparse gradients, as of `nn.Embedding(sparse=True)`: summed as dense ones, and sparse again behind the sum.
+"""Sparse gradients, as of `nn.Embedding(sparse=True)`: summed as dense ones, and sparse again after the sum.
 
 The result has the rows that any batch had, also those that are zero: `SparseAdam` moves exactly these.
 

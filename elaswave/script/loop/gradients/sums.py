@@ -65,7 +65,7 @@ class Gradients:
         self._flows: list[DataFlow] = []  # the operations of the check's two computations; recorded only if `is_noisy`
 
     def narrow(self) -> None:
-        """Switch from exact gradient sums to compact ones, which need less memory, for the rest of the run."""
+        """Switch from exact gradient accumulation to the compact kind, which needs less memory, from now on."""
         if self.numerics is Numerics.EXACT:
             self.numerics = Numerics.COMPACT
             self._is_narrowed = True
@@ -162,7 +162,7 @@ class Gradients:
             self._batch_digests.add("", None, {f"part {self._num_parts}": flat(gradients)})
 
     def end_batch(self, weight: float) -> Digests | None:
-        """Return the digests of a batch that is compared; otherwise None.
+        """Return hashes of a batch's gradients if another computation of it is compared with them; otherwise None.
 
         Their `total` covers the batch's weight, and all its gradients before they are weighted.
         """
@@ -182,9 +182,9 @@ class Gradients:
     # -- the check that a batch repeats its bits -------------------------------------------------------------------
 
     def record_flow(self, place_in_script: Callable[[], str]) -> AbstractContextManager[None] | None:
-        """Return a context that records the operations of one of the determinism check's two computations.
+        """Return a context that records torch's operations, to explain why a batch computed twice gives two results.
 
-        Returns None until noise has been seen, as the digests tell enough until then.
+        Returns None until such a mismatch has been seen, as hashes are enough until then.
         """
         if not self.is_noisy:
             return None
@@ -193,7 +193,7 @@ class Gradients:
         return self._flows[-1].recording()
 
     def tolerate_noise(self) -> None:
-        """Accept that the determinism check's two computations may differ, in place of `refuse_if_nondeterministic`.
+        """Accept that a batch computed twice gives different gradients, as kernels may be nondeterministic.
 
         Raises ConfigError only if both were recorded, and state from outside of the batch has made them differ.
         """

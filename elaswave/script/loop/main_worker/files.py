@@ -192,7 +192,8 @@ class Files:
     def catch_up(self) -> None:
         """Link the files that the others have saved into this worker's folder, if its script has a folder of its own.
 
-        This is called when a worker that was behind has got the state.
+        This is called when a worker that was behind has got the state. Such a folder may be a per-process temporary
+        directory, from which the script loads what it has saved.
         """
         missed = self._own_path_of_last_save()
         self._missed_path = None

@@ -81,9 +81,10 @@ class Handover:
 
     @classmethod
     def of(cls, view: View, run_folder: Path | None) -> Self | None:
-        """Return the folder for the coming successor of a view.
+        """Return the folder through which a survivor passes its state to the failed main worker's replacement.
 
-        Returns None unless a successor is coming, all nodes share the run folder, and that can be read.
+        Returns None unless the membership `view` expects such a successor, all nodes share the run folder, and that can
+        be read.
         """
         if view.successor is None or run_folder is None:
             return None

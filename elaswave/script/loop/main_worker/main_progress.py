@@ -1,7 +1,7 @@
 """How the workers learn how far the main one is in its script; `main_tasks` has the positions, as bytes.
 
-A worker that has a link to the main one asks it. In a large job, the others ask their neighbour in the tree, and the
-answers spread along the tree. So the main worker has no more links and messages than any other.
+A worker that has a connection to the main one asks it. In a large job, the others ask their neighbour in the tree, and
+the answers spread along the tree. So the main worker has no more connections and messages than any other.
 """
 
 import itertools
@@ -86,9 +86,9 @@ class Wait:
         self._next_heartbeat = Deadline(0)
 
     def is_answered(self, route: Route) -> bool:
-        """Ask how far the main worker is, and return whether it is past the position or has begun a joint task there.
+        """Poll whether the main worker has passed this place in the script, or begins a collective call there.
 
-        This never blocks; call it until it returns True.
+        This never blocks; call it until it returns True. It also relays messages and sends heartbeats down the tree.
         """
         communicator = self._communicator
         if self._is_silent(route.upstream):
@@ -118,7 +118,7 @@ class Wait:
 
 
 def relay(communicator: Communicator, route: Route, own_position: bytes = b"") -> None:
-    """Pass the main worker's answers on to the workers that ask through this one, and their question towards it.
+    """Forward messages about the main worker's progress along the tree: answers downwards, and questions upwards.
 
     `own_position` is where this worker waits itself, if it does. It also relays while it waits for something else.
     """

@@ -9,7 +9,7 @@ checkpoints are off; a pipeline without checkpoints does so only with `checkpoin
 where the main worker has failed:
 
 - In the batches of a framework's script with real ranks, all restart before that step, so nothing is left out.
-- Outside of the steps of a sharded model, all restart at the next barrier, collective or step, and run the lines behind
+- Outside of the steps of a sharded model, all restart at the next barrier, collective or step, and run the lines after
   the last step again.
 - In a pipeline, or elsewhere in the training, no worker is the main one until the next step, before which all restart.
   Outside of a pipeline, a message names the place whose logging or saving is left out.
@@ -68,10 +68,10 @@ class MainRestart:
         return successor.setup.has_skipped and not (successor.has_main_setup() or self._is_impossible)
 
     def can_repeat_task(self, loop: "Loop") -> bool:
-        """Return whether the main worker's task at this line can be left to a restart, which runs the line again.
+        """Return whether the `if is_main:` work at this line can be left to a restart, which runs the line again.
 
-        That is so outside of the steps of a sharded model, if this worker leads without the main worker's setup, and a
-        restart loses nothing.
+        That is so outside of the steps of a sharded model, if this worker acts for a failed main worker without having
+        run its `if is_main:` setup, and a restart loses nothing.
         """
         member = loop.member
         if loop.engine.computes_alone or loop.status.is_in_step or not (loop.is_main and self._has_skipped_setup):
@@ -82,9 +82,9 @@ class MainRestart:
         return not view.main or Handover.of(view, member.run_folder) is not None  # the nodes can save together
 
     def is_due(self, loop: "Loop") -> bool:
-        """Return whether the job must restart to get a main worker, as seen by the worker that leads a training.
+        """Return whether all workers must restart, as the main one has failed and none has run its `if is_main:` setup.
 
-        A worker that is told to stop doesn't restart for a lacking setup, as it may still have to save the model.
+        A worker that is told to stop doesn't restart for that, as it may still have to save the model.
         """
         member = loop.member
         if self.owes_task:
@@ -107,7 +107,7 @@ class MainRestart:
         self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
 
     def before_meeting(self, loop: "Loop", activity: str) -> None:
-        """Restart all workers before a barrier or collective, if a task of the main worker was left to a restart.
+        """Restart all workers before a barrier or collective, if a failed main worker's `if is_main:` work is undone.
 
         The script may rely on that task from there on. `activity` describes the call. Raises PeerLost.
         """
@@ -118,7 +118,7 @@ class MainRestart:
             self._restart_sharded(loop)
 
     def while_waiting(self, loop: "Loop", review: Review) -> None:
-        """Restart all workers while they wait for rank 0 before a step's update, if no successor of it can join.
+        """Restart all workers if rank 0 has failed before the optimizer's step, and no replacement of it can join.
 
         So none of that rank's work is left out. `review` is the present state of the wait. Collective.
         """
@@ -140,7 +140,7 @@ class MainRestart:
             raise _error_of(loop, caveat)  # the pass is undone, and can't go on
 
     def after_training(self, loop: "Loop") -> None:
-        """Save the state and raise LaunchError, when a finished job needs a main worker with its setup and has none.
+        """Save and raise LaunchError if the main worker fails after the training, and no other has run its setup.
 
         A finished job can't restart. Returns if the state can't be saved.
         """

@@ -130,7 +130,11 @@ class MainTasks:
     # -- the answer ----------------------------------------------------------------------------------------------
 
     def is_main_in(self, loop: "Loop") -> bool:
-        """Return whether the script is told that this is the main worker, as far as this worker knows."""
+        """Return what `is_main` tells the script in this process during a training.
+
+        It is False on all workers while a step is repeated silently, or while a failed main worker's work is left to
+        its replacement (successor) or to a restart.
+        """
         if loop.status.is_silent:
             return False
         if as_successor.is_main:
@@ -220,7 +224,10 @@ class MainTasks:
     # -- tasks for which the main worker needs the others ---------------------------------------------------------
 
     def do_jointly(self, task: JointTask, work: Callable[[], object]) -> None:
-        """Run `work` for the script's call of a joint task, unless this worker has assisted in it while it waited."""
+        """Run `work`, a call that needs all workers (such as gathering sharded weights), but that only one may make.
+
+        It is skipped if this worker has already taken part while it waited for the main worker.
+        """
         loop = self._loop()
         position = self._position()
         is_claimed = position == self._last_claim_position
@@ -234,7 +241,7 @@ class MainTasks:
                 self._last_claim_position = self._position() or b""
 
     def _take_part(self, loop: "Loop", task: JointTask, work: Callable[[], object]) -> None:
-        """Meet all workers for a joint task, and run `work` between two agreements.
+        """Run a collective call that the main worker has begun, such as gathering weights, between two barriers.
 
         A replay leaves it out, as a new worker doesn't come to a call that only the main one makes.
         """
@@ -263,10 +270,10 @@ class MainTasks:
     # -- while the main worker's successor is on its way ---------------------------------------------------------
 
     def pass_point(self, site: str) -> Answer | None:
-        """Pass a place where the main worker may have a task; if it has failed, wait while its successor does that.
+        """Mark a place with main-worker-only work; if that worker has failed, wait while its replacement does the work.
 
-        `site` names the place, alike in all processes. Returns the successor's answer, or None if nothing was handed
-        over.
+        `site` names the place, the same in all processes. Returns the replacement's answer, or None if nothing was
+        handed over.
         """
         loop = self.last_loop()
         if loop is None or not self._may_be_point():
@@ -289,9 +296,9 @@ class MainTasks:
         self.pass_point("the end of the training")
 
     def _may_be_point(self) -> bool:
-        """Return whether the main worker's tasks could be handed over to a successor at this place.
+        """Return whether a failed main worker's `if is_main:` work could be handed to its replacement at this place.
 
-        That is so only outside of batches, and only if the main worker needs a successor; it hands nothing over itself.
+        That is so only outside of batches, and only if the script has main-only setup, which a replacement must run.
         """
         loop = self.last_loop()
         view = self._newest_view()
@@ -309,7 +316,10 @@ class MainTasks:
         return None if loop is None or loop.member.view is None else loop.member.client.newest_view
 
     def _view_without_main(self) -> View | None:
-        """Return the newest view if this worker leads the job, but leaves the main worker's tasks to a successor."""
+        """Return the newest membership view if this worker leads, but leaves `if is_main:` work to a replacement.
+
+        Returns None otherwise, as when the main worker has not failed.
+        """
         view = self._newest_view()
         if view is None or self._position() is None or leader.has_successor_ended or not self._defers(view):
             return None
@@ -321,9 +331,9 @@ class MainTasks:
         return view if loop.is_main and not loop.member.client.is_leaving else None
 
     def awaits_successor(self, loop: "Loop") -> bool:
-        """Return whether the workers must wait between two steps for a main worker that is still to come.
+        """Return whether the workers must wait between two steps for the failed main worker's replacement.
 
-        They don't if the model's layout has no place for it; this worker then stands in.
+        They don't if the model-parallel layout has no place for it; this worker then does the main worker's work.
         """
         member = loop.member
         main = member.client.newest_view.main
@@ -346,7 +356,7 @@ class MainTasks:
             yield
 
     def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
-        """Warn if a main worker's task falls to a worker that has skipped the `if is_main` setup, or is left out.
+        """Warn if `if is_main:` work falls to a survivor that has skipped the main-only setup, or is left undone.
 
         `is_of_script`: the script's own code asks after the training; this may then save and raise LaunchError.
         """
@@ -365,9 +375,9 @@ class MainTasks:
     # -- barriers ------------------------------------------------------------------------------------------------
 
     def end_tasks(self) -> None:
-        """Record, without waiting, that this worker has come to a place of the script that all workers pass.
+        """Record, without blocking, that this worker has reached a place of the script that all workers pass.
 
-        The main worker's tasks before that place are done, so it releases the workers that wait for them.
+        The main worker's `if is_main:` work before that place is done, so it notifies the workers that wait for it.
         """
         before = self._position()
         if before is None:
@@ -394,7 +404,7 @@ class MainTasks:
         return self._meetings
 
     def _on_meeting(self, membership: InterimMembership) -> None:
-        """Release the workers that wait for the main worker, as they must come to the meeting, too."""
+        """Release the workers that wait for the main worker, as it now waits for them in a barrier or gather."""
         route = _route_after(membership)
         if route.main_id == membership.client.worker_id:
             section = self._section_after(membership)
@@ -422,9 +432,10 @@ class MainTasks:
         return not is_child and threading.current_thread() is threading.main_thread()
 
     def _position(self) -> bytes | None:
-        """Return this worker's position in the script: its section, and the barriers passed in that.
+        """Return this worker's progress in the script, as bytes that compare in order across workers.
 
-        Returns None where the workers don't run through the same lines: in a batch, in a new worker, in another thread.
+        It consists of the synchronizations of all workers so far (the section), and the non-blocking barriers since.
+        Returns None where workers don't run the same lines: in a batch, in a new worker, in another thread.
         """
         if self.is_alone or not self._is_main_thread_of_worker():
             return None
@@ -444,7 +455,10 @@ class MainTasks:
     # -- waiting for the main worker -----------------------------------------------------------------------------
 
     def _wait_in_training(self, loop: "Loop", position: bytes) -> None:
-        """Wait until the main worker is past a position or this one takes over, and assist in joint tasks meanwhile."""
+        """Wait until the main worker has passed a `position` in the script, or has failed and this worker takes over.
+
+        Meanwhile this worker takes part in collective calls that the main worker begins, such as gathering weights.
+        """
         while not loop.is_main:
             try:
                 task = self._await_answer(loop, position)
@@ -472,9 +486,9 @@ class MainTasks:
         return before if agreements == loop.workers.agreements and present > 1 else present
 
     def _await_answer(self, loop: "Loop", position: bytes) -> JointTask | None:
-        """Wait until the main worker is past a position, or begins a joint task there, which is then returned.
+        """Wait until the main worker has passed a `position` in the script, or begins a collective call there.
 
-        Raises PeerLost.
+        Returns that call, or None. Raises PeerLost.
         """
         communicator = loop.member.communicator
         wait = Wait(communicator, position)
@@ -520,7 +534,10 @@ class MainTasks:
                 return
 
     def _on_wait(self, communicator: Communicator) -> None:
-        """Release the workers that wait for this one while it waits for others, unless they are a section ahead."""
+        """Release the workers that wait for this one whenever it blocks in communication, to avoid a deadlock.
+
+        Workers that are one synchronization ahead go on waiting.
+        """
         loop = self._loop()
         if loop is None:
             self._announcer.release(communicator, before=None)

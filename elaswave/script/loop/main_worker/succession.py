@@ -84,7 +84,10 @@ class Leader:
         self._answered = None
 
     def hand_over(self, loop: "Loop", point: Point) -> Answer | None:
-        """Let the successor do the main worker's part of the code from here on, and wait; None if it doesn't."""
+        """Send this survivor's state to the failed main worker's replacement, and wait while that runs main-only code.
+
+        Returns the replacement's answer, or None if it can't take over here.
+        """
         handover = self._open(loop.member)
         if handover is None or self._is_busy or not _can_hand_over(loop):
             return None
@@ -108,7 +111,7 @@ class Leader:
         return answer
 
     def invite(self, member: Member) -> None:
-        """Ask the successor to join, while all workers wait between two steps."""
+        """Ask the failed main worker's replacement to join, while all workers wait between two steps."""
         if (handover := self._open(member)) is not None and not self._has_invited:
             self.forget_state()
             with suppress(OSError, RuntimeError):  # such as a full disk; this is called again
@@ -160,7 +163,7 @@ class Leader:
 
 
 def _can_hand_over(loop: "Loop") -> bool:
-    """Return whether a successor can take over at this place of the script.
+    """Return whether the failed main worker's replacement can take over at this place of the script.
 
     It can't repeat code in which workers exchange shards. Nor can it start while its device is in use.
     """
@@ -205,9 +208,9 @@ class Successor(SuccessorRole):
         return not self._has_joined and successor.is_successor()
 
     def get_events(self, member: Member, replay: Replay) -> bool:
-        """Wait for further events of the journal, once the script has used the known ones.
+        """Wait, as the main worker's replacement, for more events from the survivor's journal (replay log).
 
-        Returns False if it is time to join.
+        This is called once the script has used the known events. Returns False if it is time to join the job.
         """
         client = member.client
         if not self.is_on_its_way() or not isinstance(client, NodeClient) or self._request.events is None:
@@ -247,7 +250,10 @@ class Successor(SuccessorRole):
             replay.wait_for_more()
 
     def pass_point(self, loop: "Loop", point: Point) -> None:
-        """Become the main worker, if the survivor has left its state here."""
+        """Load the survivor's state and become the main worker, if the replay has reached the place where it was saved.
+
+        The process then leaves the write sandbox, so that its files and logs are real.
+        """
         if point != self._request.point or self._request.state == self._loaded_state or self._handover is None:
             return
         self._loaded_state = self._request.state

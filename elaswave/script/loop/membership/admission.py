@@ -163,9 +163,9 @@ class Admission:
         return not self._not_ready()
 
     def welcome(self) -> None:
-        """Tell the new members to come, and give them the journal's lines that they lack, or else the state.
+        """Signal the new workers, and send them the journal (replay log) lines that they lack, or else the state.
 
-        The members with the state call this once all new ones have signalled that they are ready. Collective.
+        The active workers call this once all new ones have signalled that they are ready. Collective.
         """
         # A new worker must not change what the script draws next.
         with self._member.phase(Phase.MIGRATE, {}), restoring(GLOBAL_GENERATORS):
@@ -177,7 +177,7 @@ class Admission:
     # -- the side of a new member ------------------------------------------------------------------------------
 
     def ask_to_join(self, *, can_join: bool) -> None:
-        """Signal that this new member has replayed all it knows, and meet the others between two of their steps.
+        """Signal that this new worker has finished its replay, and get more to replay or else the training state.
 
         `can_join`: its script is between two steps, too.
         """
@@ -227,7 +227,7 @@ class Admission:
             report_recovery(self._member, self._loop.boundaries.regrouping.take_recovery_fields())
 
     def follow_views(self) -> None:
-        """Enter the view in which the others wait for this new member, if it has changed during the replay."""
+        """Enter the newest membership view, if the members have changed during this new worker's replay."""
         try:
             self._member.communicator.poll()
             if self._is_left_behind:
@@ -243,9 +243,9 @@ class Admission:
     # -- both sides --------------------------------------------------------------------------------------------
 
     def _meet(self, *, can_join: bool) -> None:
-        """Give new members the lines of the journal that they lack, or the state if they lack none. Collective.
+        """Send new workers the journal (replay log) lines that they lack, or the training state if they lack none.
 
-        `can_join`: this is a new member whose script is at a place where it can take the state.
+        Collective. `can_join`: this is a new worker whose script is at a place where it can load the state.
         """
         replay = self._loop.replay
         ranks = self._loop.ranks
@@ -283,9 +283,10 @@ class Admission:
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
 
     def _meet_replacements(self, progress: Sequence[MemberProgress]) -> None:
-        """Take the replacements of missing ranks one stage further; see `RankCatchUp`.
+        """Take the replacements of failed ranks through the next stage of their catch-up; see `RankCatchUp`.
 
-        They meet the survivors up to three times: for the journal's events, at the safe point, and to join.
+        They synchronize with the survivors up to three times: for the events to replay, for the weights and their
+        ranks' last snapshot of variables (the safe point), and to join.
         """
         loop = self._loop
         catch_up = loop.ranks.catch_up
@@ -326,10 +327,10 @@ class Admission:
         return sent
 
     def _lend_state(self, peers: Sequence[int]) -> None:
-        """Send the kept objects' state and the ranks' variables to replacements whose replay is at the safe point.
+        """Send the model and optimizer state and the ranks' variables to replacements that have not joined yet.
 
-        That is the last place at which all ranks have left their variables with their neighbours. The replacements go
-        on from there without the others.
+        Their replay has reached the safe point, where all ranks last sent a snapshot of their variables to their
+        neighbours. The replacements run on from there without the others.
         """
         kept = self._loop.kept
         world = self._member.world()
@@ -378,9 +379,9 @@ class Admission:
             replay.receive(first_line, excerpt, is_resuming=is_resuming)
 
     def share_lines(self) -> None:
-        """Send lines of the journal to new members in a recovery, so that they replay while the others go on or resume.
+        """Send the journal (replay log) to new workers in a recovery, so that they replay while the others train on.
 
-        They get none that the next inspection may let them skip.
+        Lines that may yet turn out to be skippable are held back.
         """
         if not self._new_members():
             return
@@ -481,7 +482,7 @@ class Admission:
         workers.agreements_at_joining = agreements
 
     def _pass_checks(self, joining: Sequence[int], *, is_late: bool) -> None:
-        """Send the joining members the state of the checks for wrong results, and of the replay's checks.
+        """Send joining workers the state of the checks for silent data corruption and for a wrong replay.
 
         `is_late`: they join a job that has committed steps already. Others check the first batches of such workers, so
         these needn't compute one twice if they can compute alone.

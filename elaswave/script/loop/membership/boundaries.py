@@ -116,7 +116,7 @@ class Boundaries:
             self.begins_later_training = self._loop.engine.computes_alone
 
     def _meet_for_training(self) -> int:
-        """Begin a later training on all members with the state, and return the index of the loop that it goes on from.
+        """Synchronize the workers for a script's second or later training, and return its starting loop's index.
 
         Raises WorkersDiffer if they begin it with different values.
         """
@@ -198,7 +198,7 @@ class Boundaries:
             self._loop.checkpointing.save_step()
 
     def after_steps(self) -> None:
-        """Wait behind a loop's last step for the replacements that the code after it needs.
+        """Wait after a loop's last step for the replacement workers that the following code needs.
 
         That code needs a main worker and complete model-parallel groups, too.
         """
@@ -251,10 +251,10 @@ class Boundaries:
         return True
 
     def _exchange_reports(self, activity: str) -> bool:
-        """Exchange the workers' reports at a boundary, act on them, and return whether all new members are ready.
+        """All-gather the workers' status between two steps, act on it, and return whether all new workers can join.
 
-        The reports carry the ranks' variables, the main worker's values, and whether an inspection is due. Collective;
-        raises PeerLost.
+        The reports carry snapshots of each rank's script variables, the main worker's changed values, and whether to
+        scan the script for steps that a replay can skip (an inspection). Collective; raises PeerLost.
         """
         loop = self._loop
         workers = self._workers
@@ -269,7 +269,7 @@ class Boundaries:
                 or not loop.data.epochs.steps_before < self._member.step < loop.data.epochs.last_step
             )
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
-        # In a repeated step, the variables are put forward behind that step.
+        # In a repeated step, the variables are put forward after that step.
         has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
@@ -326,9 +326,9 @@ class Boundaries:
         return not {*self._workers.ids}.issuperset(self._loop.engine.able_to_compute(admissible))
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
-        """Make one change of the members, or wait a moment for one.
+        """Apply one pending membership change between steps, as when a worker leaves or joins, or poll for one.
 
-        Returns True if none was to be made, and all agree on that.
+        Returns True if none was pending, and all workers agree on that.
         """
         member = self._member
         workers = self._workers
@@ -359,9 +359,9 @@ class Boundaries:
         return False
 
     def _awaits_ranks(self) -> bool:
-        """Return whether the job must go on waiting for missing ranks. Collective.
+        """Return whether the job must go on waiting for the replacements of failed ranks. Collective.
 
-        If the wait is in vain, the job goes on without them, or saves and ends if a collective may steer its training.
+        If none comes, the job shrinks, or saves and ends if a collective over all ranks may affect its training.
         """
         loop = self._loop
         if reason := self._why_ranks_are_needed():
@@ -385,9 +385,9 @@ class Boundaries:
         return False
 
     def _why_ranks_are_needed(self) -> str:
-        """Return why the job must wait here for missing ranks; empty if it needn't.
+        """Return why the job must wait here for the replacements of failed ranks; empty if it can go on without them.
 
-        Real ranks of an unsharded model are awaited by `Ranks.wait`.
+        An unsharded model with one worker per rank waits in `Ranks.wait` instead.
         """
         loop = self._loop
         if not loop.ranks.lack_workers:

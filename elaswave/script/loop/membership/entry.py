@@ -107,7 +107,10 @@ class LoopEntry:
         return position
 
     def sort_buffers(self) -> None:
-        """Give the loop its `Buffers`. A framework's loop follows rank 0, unless an earlier release has begun it."""
+        """Create the loop's `Buffers`, which decide how module buffers are combined over a step's batches.
+
+        Under a framework, norm statistics follow rank 0 as with DDP, unless an earlier release has begun the run.
+        """
         loop = self._loop
         kept = loop.kept
         averages = loop.status.kind.driver is Driver.JOB_STEPS or loop.cursor.averages_statistics
@@ -122,7 +125,7 @@ class LoopEntry:
         return Turn(numbers.index(number), len(numbers)) if number in numbers and not assignment.piece else None
 
     def _open_batches(self, batches_class: type[Batches], loader: Any) -> Batches:
-        """Return the batches of a new loop, which follow the data rules of its `LoopKind`."""
+        """Wrap a new loop's data loader for access to batches by position, in its framework's order."""
         loop = self._loop
         kind = loop.status.kind.for_loader(loader)
         return batches_class(
@@ -140,7 +143,7 @@ class LoopEntry:
         )
 
     def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
-        """Return the batches that this worker will need after a position, if the members stay the same."""
+        """Return the batches that this worker will need after a position if none fails or joins, to prefetch them."""
         loop = self._loop
         if loop.replay.is_on:
             return iter(())
@@ -177,7 +180,7 @@ class LoopEntry:
             loop.boundaries.begin_training()
 
     def catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
-        """Replay the steps that the journal has of this loop, and return False if the others have finished the loop.
+        """Replay this loop's past steps from the journal (replay log); return False if that loop is over.
 
         `position` is the one that the script has loaded from a checkpoint of its own, if any.
         """
@@ -297,7 +300,7 @@ class LoopEntry:
             loop.reports.loaded_step = member.step
 
     def _compare_streams(self, position: Position | None) -> None:
-        """Check that a script that knows its rank has one stream on all workers, unless it resumes. Collective."""
+        """Check that an iterable data set isn't split by rank, by its first batches, unless resuming. Collective."""
         loop = self._loop
         if this_worker.knows_rank and position is None and not loop.data.request.after:
             loop.checks.comparison.check_first_batches(loop.data.batches, loop.data.request.first_epoch)

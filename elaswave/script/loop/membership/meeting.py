@@ -52,7 +52,7 @@ class Meetings:
         return gather.values()
 
     def release_neighbours(self) -> None:
-        """Tell this worker's neighbours in a large job that the last meeting is over.
+        """Tell this worker's tree neighbours in a large job that the last barrier or gather is complete.
 
         Call this in every later wait, too: a failure may have cut some of them off.
         """
@@ -84,14 +84,14 @@ class Meetings:
             self.release_neighbours()
 
     def _ask_all(self, number: bytes) -> bool:
-        """Tell all other workers that this one has come to a meeting, and return whether they all have."""
+        """Tell all other workers that this one has reached barrier `number`; return whether they all have."""
         others = {*self.membership.worker_ids} - self.membership.gone() - {self._communicator.worker_id}
         self._tell(others, COME_TAG, number)
         notes = self._communicator.notes_with(COME_TAG)
         return all(notes.get(worker_id, b"") >= number for worker_id in others)  # big-endian bytes sort as numbers
 
     def _ask_tree(self, number: bytes) -> bool:
-        """Tell the parent once this worker's subtree has come to a meeting, and return whether all workers have."""
+        """Poll a tree barrier: tell the parent once this worker's subtree has arrived, and return whether all have."""
         if self._communicator.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
             return True
         branches = self._branches()

@@ -29,7 +29,7 @@ class Regrouping:
         self._workers = loop.workers
 
     def restore(self, times: dict[str, float]) -> RecoveryFields | None:
-        """Find out who has the state in a view just entered, and bring those members to the same point. Collective.
+        """Find out which workers have the training state after a membership change, and resynchronize them. Collective.
 
         Returns the fields for the recovery's event, or None on a new member, which lacks the state. `times` gets the
         duration of this phase.
@@ -90,10 +90,10 @@ class Regrouping:
         loop.boundaries.admission.share_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
-        """Move this worker to the newest agreement that any member has passed, and redistribute the open batches.
+        """Adopt the newest numbered barrier (agreement) that any worker has passed, and reassign unfinished batches.
 
-        An agreement is a numbered barrier, such as ends a pass. If a member has missed the newest one, its batches
-        belong to a finished pass, and don't count for the present one.
+        Such a barrier ends each gradient reduction. If a worker has missed the newest one, its batches belong to a
+        finished reduction, and don't count for the present one.
         """
         workers = self._workers
         newest = max(report["agreements"] for report in reports.values())
@@ -157,8 +157,8 @@ class Regrouping:
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
         """Return the id of the main worker among these workers.
 
-        It is the one that has run the script's setup as the main worker; otherwise rank 0 if ranks are real or about
-        to be, the one that is the main worker already, or the first.
+        It is the one that has run the script's `if is_main:` setup; otherwise rank 0 if each worker is or will be one
+        rank, the one that is the main worker already, or the first.
         """
         member = self._member
         ranks = self._loop.ranks

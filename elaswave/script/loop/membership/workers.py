@@ -157,7 +157,7 @@ class ActiveWorkers:
         return self.exchange(activity, value).rows
 
     def exchange(self, activity: str, row: Any = None, **summaries: Summary) -> Reports:
-        """Exchange a row and summaries among the active workers.
+        """All-gather a JSON value (`row`) and reduce the `summaries` among the active workers.
 
         All must be at the same place of their scripts, which `activity` describes. Workers that have joined later and
         are elsewhere raise Differs; if the oldest differ, all raise LaunchError.
@@ -189,7 +189,7 @@ class ActiveWorkers:
     # -- a recovery --------------------------------------------------------------------------------------------
 
     def recover(self, cause: str = LOST, target: View | None = None, *, within_step: bool = False) -> None:
-        """Enter the next view, or raise PeerLost if the failure makes the engine abandon the present step.
+        """Recover from a membership change by entering the next view; raise PeerLost if the step must be abandoned.
 
         `within_step`: every member can go on with the batches of its step, so it isn't abandoned.
         """

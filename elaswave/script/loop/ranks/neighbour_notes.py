@@ -30,9 +30,9 @@ class Neighbours(NamedTuple):
         return [_decoded(row) if isinstance(row := rows[peer], str) else large_notes[peer] for peer in self.senders]
 
     def exchange_large_notes(self, group: Group, own_note: bytes, rows: Sequence[Row]) -> dict[int, bytes]:
-        """Exchange the notes that were too large for the rows, and return those received, by sender.
+        """Exchange with the neighbours the variable snapshots (notes) that were too large for the all-gathered `rows`.
 
-        Collective; raises PeerLost.
+        Returns the received ones, by sender. Collective; raises PeerLost.
         """
         if all(type(row) is str for row in rows):
             return {}

@@ -172,11 +172,11 @@ class RankSnapshots:
             return self._own.capture(is_limited=is_limited)
 
     def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
-        """Return this rank's changed variables as a row to exchange, so that its neighbours get a copy of them.
+        """Encode this rank's changed script variables for an all-gather, so that its neighbours get a backup of them.
 
         `meeting` is the place in the step, and `capture` has the changes if they were captured before. All ranks then
-        call `receive` or `commit_meeting` with the rows. The row is False if this rank would have to wait for a device,
-        and `may_read` is false.
+        call `receive` or `commit_meeting` with the gathered results (rows). The result is False if this rank would have
+        to wait for a device, and `may_read` is false.
         """
         reads: Sequence[PendingRead] = ()
         if capture is None:
@@ -197,9 +197,9 @@ class RankSnapshots:
         return row_for(note, len(self._workers.ids))
 
     def receive(self, rows: Sequence[Row]) -> None:
-        """Receive the neighbours' notes, if all ranks have offered theirs. Collective; raises PeerLost.
+        """Receive the neighbours' variable snapshots, if every rank has offered one in the all-gathered `rows`.
 
-        `commit` follows once all are known to have them.
+        `commit` follows once all ranks are known to have them. Collective; raises PeerLost.
         """
         pending = self._pending
         if not all(rows):
@@ -242,7 +242,7 @@ class RankSnapshots:
         return True
 
     def commit(self) -> None:
-        """Make the last exchange of variables the safe point, from which a replacement goes on.
+        """Commit the last exchanged snapshots of script variables as the safe point, from which a replacement resumes.
 
         This updates the copies of the neighbours' variables, learns in which paths they differ from this rank's, and
         clears the logged results. Call it once all ranks have come there and have left their values.
@@ -306,7 +306,7 @@ class RankSnapshots:
         self.norms.append((call_site, copy_of(norm)))
 
     def note_update(self) -> None:
-        """Capture the variables before the first update since the safe point.
+        """Snapshot the script's variables before the first optimizer step since the last committed snapshot.
 
         The gradients and the old weights are about to be gone, so this keeps what the script has made of them.
         """
@@ -316,7 +316,7 @@ class RankSnapshots:
             self.sample_at("the update")
 
     def sample_at(self, place: str) -> None:
-        """Take digests of the variables at a place behind the backward pass, if a sample is due.
+        """Hash the script's variables at a place after the backward pass, if a sample is due.
 
         They show which variables differ between the ranks for only a part of the step. Every rank must come to this
         place.
@@ -328,10 +328,10 @@ class RankSnapshots:
     # -- after a failure ---------------------------------------------------------------------------------------
 
     def recover(self, serials: Sequence[Any]) -> None:
-        """Bring all survivors to the newest safe point after a failure. Collective.
+        """Bring all survivors to the newest snapshot of the ranks' variables after a failure. Collective.
 
-        `serials` has the number of each survivor's safe point. A survivor that was interrupted in an exchange of
-        variables takes its values, if another one has completed it.
+        `serials` has the number of each survivor's snapshot. A survivor that was interrupted in an exchange of
+        snapshots commits it now, if another one has completed it.
         """
         newest = max(serials, key=lambda serial: serial or [])
         if serials.count(newest) == len(serials):
@@ -358,7 +358,8 @@ class RankSnapshots:
     def encoded_after_step(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.
 
-        A missing rank has not come here, so it gets this rank's changes of what they have always had alike.
+        A missing rank has not come here, so it gets this rank's changes of what they have always had alike. Those are
+        the variables that have never differed between the ranks.
         """
         present = self.present_values()
         alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
@@ -368,7 +369,10 @@ class RankSnapshots:
         return {rank: values.encode() for rank, values in (held | {self._ranks.own: present}).items()}
 
     def describe_lost_changes(self) -> str:
-        """Return what a checkpoint that is written without a rank lacks of the end of its step, as a clause."""
+        """Return a clause for a message that names the variables whose latest changes a failed rank took with it.
+
+        A checkpoint that is written without that rank lacks them. The clause is empty if there are none.
+        """
         is_behind_backward = self.point is not None and self.point.meeting == Meeting.REDUCTION
         paths = self.changed_paths() if is_behind_backward or self._is_beyond_step else set[str]()
         if self._is_beyond_step:
@@ -403,7 +407,11 @@ class RankSnapshots:
         return self.present_values().differing(values, paths)
 
     def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
-        """Return what the replacements of these ranks need beside the state; see `RankCatchUp`. Collective."""
+        """Gather what the replacements of these failed ranks need besides the weights; see `RankCatchUp`. Collective.
+
+        That is their last snapshots of script variables, which variables differ between ranks, and the results of
+        collectives, gradient norms and scheduler states recorded with or since those snapshots.
+        """
         now = self.capture()
         capture = self._before_update or now
         own_row = {
@@ -433,7 +441,7 @@ class RankSnapshots:
         }
 
     def adopt(self, point: SafePoint | None, package: Mapping[str, Any]) -> None:
-        """Take the survivors' safe point and their logs since, in a replacement that has restored its rank's values."""
+        """Adopt the survivors' snapshot position and their logged collective results, in a rank's replacement."""
         self.point = point
         self.results = [*package["results"]]
         self.norms = [*package["norms"]]
@@ -455,9 +463,10 @@ class RankSnapshots:
     # -- checkpoints -------------------------------------------------------------------------------------------
 
     def collect_through_group(self, *, at_safe_point: bool = False, earlier: Mapping[int, bytes] = {}) -> None:
-        """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective.
+        """Gather all ranks' script variables on the first worker for a checkpoint. Collective.
 
-        `earlier` has those of `encoded_after_step`, if this worker has taken them before.
+        They are the present ones, or with `at_safe_point` the last snapshots, which also cover failed ranks. `earlier`
+        has those of `encoded_after_step`, if this worker has taken them before.
         """
         workers = self._workers
         missing = sorted({*range(self._ranks.size)} - {*map(self._ranks.rank_of, workers.ids)})
@@ -476,7 +485,7 @@ class RankSnapshots:
                 self.for_checkpoint |= part if workers.is_first else {}
 
     def collect_through_files(self, folder: Path, patience_s: float) -> None:
-        """Gather the variables of all ranks at the safe point through a folder, as an error ends the job.
+        """Gather all ranks' last snapshots of script variables through files, as an error ends the job.
 
         Each worker calls this at its own time, and the one that saves waits for up to `patience_s`. If it lacks a rank
         even then, `for_checkpoint` is empty.
@@ -503,8 +512,7 @@ class RankSnapshots:
     def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
         """Set the script's variables to these values, or only those in `paths`.
 
-        Without `paths`, the values are those that this rank has left at a safe point, and a warning names any that may
-        lack a change.
+        Without `paths`, the values are this rank's last snapshot, and a warning names any that may lack a change.
         """
         self._restore(values, paths)
         if paths is None:

@@ -197,9 +197,9 @@ class Ranks:
         return 0 in self.missing and self._are_coming and not self._stands_in
 
     def admissible(self, worker_ids: Sequence[str]) -> list[str]:
-        """Return those of these workers that have the state, or may be given it.
+        """Return those of these workers that are active, or may join.
 
-        Further workers than ranks would make the job imitate the ranks, which not every script allows.
+        With more workers than ranks, a worker would no longer be exactly one rank, which not every script allows.
         """
         with_state = self._loop.workers.ids
         if self.sharded.size and self.why_unshrinkable:
@@ -243,7 +243,7 @@ class Ranks:
     # -- real or imitated --------------------------------------------------------------------------------------
 
     def begin_loop(self, kind: LoopKind) -> None:
-        """Prepare for a loop of this kind, and track the variables of its ranks."""
+        """Set the number of ranks for a new loop of this kind, and start to snapshot each rank's script variables."""
         has_ranks = kind.driver is Driver.PREPARED_LOADER or (kind.is_of_framework and kind.world_size > 1)
         self.size = size = kind.data_ranks if has_ranks and self._loop.engine.computes_alone else 0
         self.sharded.begin_loop(has_ranks=has_ranks)
@@ -270,10 +270,10 @@ class Ranks:
         self.why_unshrinkable = self.why_unshrinkable or refusal
 
     def choose_mode(self) -> None:
-        """Make the ranks real if each has exactly one worker, and imitate them otherwise.
+        """Let each worker be exactly one rank (real ranks) if all ranks have a worker; otherwise emulate the ranks.
 
-        Several ranks are real only if the journal is recorded. This is called between two steps, where all workers know
-        the same members.
+        Several ranks are real only if the journal for replays is recorded. This is called between two steps, where all
+        workers know the same members.
         """
         loop = self._loop
         view = loop.member.view
@@ -292,9 +292,9 @@ class Ranks:
             self.adopt_mode(self.mode.version + 1, main_rank)
 
     def adopt_mode(self, version: int, main_rank: int | None) -> None:
-        """Switch between real and imitated ranks, if this `Mode` is newer than the present one.
+        """Switch between one worker per rank and emulated ranks, if this `Mode` is newer than the present one.
 
-        A pass that is under way must then begin anew.
+        The batches of a step that is under way must then be computed again.
         """
         if version <= self.mode.version:
             return
@@ -322,7 +322,7 @@ class Ranks:
     def begin_step(self) -> None:
         """Reset the records of the last step, before a new one.
 
-        Saves and raises LaunchError if ranks were given up, and the script can't go on without them.
+        Saves and raises LaunchError if failed ranks were not replaced, and the script can't go on without them.
         """
         if self._why_imitated and not self.are_real and self.why_unshrinkable is not None:
             self._loop.engine.save_and_end(f"{self._why_imitated}, and {self.why_unshrinkable}")
@@ -349,9 +349,9 @@ class Ranks:
     # -- places that need all ranks ----------------------------------------------------------------------------
 
     def evaluate(self, work: Callable[[], Any]) -> Any:
-        """Run a framework's evaluation, and return its result. Its end is a safe point.
+        """Run a framework's evaluation, snapshot each rank's variables at its end, and return its result.
 
-        If a rank fails in it, the others put the script's variables back, wait at its start, and all begin again.
+        If a rank fails in it, the others restore the script's variables, wait for the replacement, and all begin again.
         """
         loop = self._loop
         workers = loop.workers
@@ -387,7 +387,7 @@ class Ranks:
 
     @contextmanager
     def unrecorded_wait(self) -> Iterator[None]:
-        """Keep a context with a `wait` out of the journal, which only learns if ranks are given up there."""
+        """Keep a wait for failed ranks out of the journal (replay log); record only whether the job has shrunk."""
         were_real = self.are_several
         with self._loop.replay.unrecorded():
             yield
@@ -395,7 +395,7 @@ class Ranks:
             self._loop.replay.record(ReplayKind.SHRINKING)
 
     def meet(self, work: Callable[[], Any]) -> Any:
-        """Run a collective outside of batches with all ranks, and return its result; None if some were given up.
+        """Run a collective outside of batches with all ranks, and return its result; None if the job has shrunk.
 
         It waits for missing ranks, and is repeated after a failure.
         """
@@ -416,7 +416,7 @@ class Ranks:
     # -- a rank is missing -------------------------------------------------------------------------------------
 
     def report(self) -> dict[str, Any]:
-        """Return this worker's mode, safe point and knowledge of collectives, for the other members in a recovery."""
+        """Return this worker's rank mode, snapshot number and collective results, for the others in a recovery."""
         point = self.snapshots.point
         collectives = self._loop.collectives
         return {
@@ -427,7 +427,7 @@ class Ranks:
         }
 
     def recover(self, reports: Sequence[Mapping[str, Any]]) -> None:
-        """Bring all survivors to the newest safe point, and the most results of collectives, that any of them has.
+        """Bring all survivors to the newest variable snapshot, and the longest log of collective results, that any has.
 
         `reports` has the `report` of each after a failure. Raises PeerLost.
         """
@@ -447,9 +447,9 @@ class Ranks:
             loop.collectives.adopt_log(states.broadcast(group, own_log, source, loop.member.device))
 
     def wait(self, *, is_in_collective: bool = False) -> None:
-        """Wait until all ranks are there, or the missing ones are given up.
+        """Block until all failed ranks are replaced, or the job decides to go on without them.
 
-        Within a pass, survivors may be at different collectives. Anywhere else all are at the same place.
+        Within a step's batches, survivors may wait at different collectives. Anywhere else all are at the same place.
         """
         if not self.missing:
             return
@@ -470,7 +470,7 @@ class Ranks:
             loop.workers.waiting.end()
 
     def _why_unreachable(self) -> str:
-        """Return why a replacement can't come to the place of this worker; empty if it can."""
+        """Return why a failed rank's replacement can't catch up to this place in the script; empty if it can."""
         loop = self._loop
         step = loop.status.present_step
         if self.snapshots.results is None:
@@ -485,9 +485,10 @@ class Ranks:
         )
 
     def wait_for_main(self) -> None:
-        """Make the leading survivor wait until rank 0's replacement is in the view, or else stand in for it.
+        """Make the leading survivor wait until rank 0's replacement is a member, or else do rank 0's work itself.
 
-        The script has asked for the main worker. The leader can't come back to this line, so it must know who answers.
+        The script has asked `is_main`. The survivor can't come back to this line, so it must know now who does the
+        work.
         """
         loop = self._loop
 
@@ -514,7 +515,7 @@ class Ranks:
         poll_peers(loop.member)
 
     def _wait_one_round(self, obstacle: str, *, is_in_collective: bool) -> None:
-        """Do one round of the wait for missing ranks: give them up, enter a new view, meet replacements, or poll.
+        """Do one iteration of the wait for failed ranks: give up, change members, admit replacements, or poll.
 
         `obstacle` is the result of `_why_unreachable`.
         """
@@ -555,7 +556,7 @@ class Ranks:
         return "" if is_stopped or status.is_ending else self.steering.finding
 
     def _give_up(self, remedy: Remedy, ranks: str, why: str, why_needed: str, *, is_stopped: bool) -> None:
-        """End the wait for missing ranks: imitate them, or save and end. Collective.
+        """Stop waiting for failed ranks: shrink and let the survivors emulate them, or save and end. Collective.
 
         Args:
             remedy: which of the two.
@@ -585,7 +586,7 @@ class Ranks:
         self._switch(None)
 
     def _stop(self) -> NoReturn:
-        """Stop the job after the previous step, from within a pass that can't be finished."""
+        """Exit with the previous step as the last, from within a step whose batches can't be finished."""
         loop = self._loop
         loop.buffers.end_batch(None)
         loop.status.present_step = None

@@ -137,7 +137,7 @@ class ShardedRanks:
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
     def capture_behind(self, step: "Step") -> None:
-        """Capture the variables after a step's code, if the job has all ranks and the script is still in its loop."""
+        """Snapshot the script's variables after a step's code, if all ranks are there and it is still in its loop."""
         status = self._status
         # A recomputed step leaves the variables of its first run, which are the safe point already.
         is_safe_point = self.are_complete and not (status.is_behind_loop or status.is_recomputing)
@@ -153,7 +153,7 @@ class ShardedRanks:
         return [] if self._capture is None else [*self._capture.pending_reads()]
 
     def offer(self) -> Row | None:
-        """Return this rank's row with the variables from `capture_behind`; None if there are none.
+        """Return this rank's variable snapshot from `capture_behind`, encoded for an all-gather; None if there is none.
 
         Call this when the pending reads are finished.
         """
@@ -162,18 +162,18 @@ class ShardedRanks:
         return None if capture is None else self._ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
 
     def receive(self, rows: Sequence[Any]) -> None:
-        """Receive the neighbours' variables of a step, if every rank has offered a row. Collective; raises PeerLost.
+        """Receive the neighbours' variable snapshots, if every rank has offered one. Collective; raises PeerLost.
 
-        They aren't committed yet, as a step counts only when all have come to a later collective.
+        They aren't committed yet, as a step counts only when all ranks have reached a later collective.
         """
         if None not in rows:
             self._ranks.snapshots.receive(rows)
             self._arriving = self._here
 
     def _commit_or_drop_received(self) -> None:
-        """Make the received variables the safe point if their step counts, or else drop them.
+        """Commit the received snapshots of the ranks' variables if their step was committed, or else drop them.
 
-        Call this only once it is certain whether the last step counts.
+        Call this only once it is certain that no failure can change that.
         """
         arriving = self._arriving
         self._arriving = None
@@ -203,9 +203,10 @@ class ShardedRanks:
         return [row, self._point and [*self._point], self._member.has_committed_step, self.are_awaited]
 
     def review(self, reports: Sequence[Any]) -> None:
-        """Decide between two steps whether ranks are awaited, and once all are there, give each its variables.
+        """Decide between two steps whether to wait for failed ranks; once all are back, restore each rank's variables.
 
-        These are then left with the neighbours as a new safe point. Collective; raises PeerLost.
+        Each rank then sends its neighbours a new snapshot of them. `reports` has each worker's `report`. Collective;
+        raises PeerLost.
         """
         self._awaited_after = -1
         if not self.size:
@@ -234,10 +235,10 @@ class ShardedRanks:
         self._note_point(self._here)
 
     def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
-        """Give the workers that are new in these ranks the ranks' variables of the safe point. Collective.
+        """Restore the last snapshot of these ranks' script variables on their new workers. Collective.
 
         What the survivors have changed since is left out, as the failed rank would have changed it, too. `is_witness`:
-        this worker has the newest safe point.
+        this worker has the newest snapshot.
         """
         snapshots = self._ranks.snapshots
         own_row = None
@@ -268,7 +269,7 @@ class ShardedRanks:
             self._collect_safe_point()
 
     def collect_before_end(self) -> None:
-        """Gather all ranks' variables of the safe point, as the job ends or restarts in the midst of the script.
+        """Gather all ranks' last variable snapshots for a checkpoint, as the job ends or restarts in mid-script.
 
         Collective.
         """
@@ -288,7 +289,7 @@ class ShardedRanks:
     # -- the script can't go on where it is --------------------------------------------------------------------
 
     def note_interruption(self, step: "Step", *, was_left: bool) -> bool:
-        """Return whether the script can repeat a step whose code has run but may not count.
+        """Return whether the script can repeat a step whose code has run, but which a failure may roll back.
 
         If it can't, the reason is recorded in `interruption`.
         """
@@ -321,7 +322,7 @@ class ShardedRanks:
     def before_collective(self) -> None:
         """Restart all workers, if possible, before a script's collective outside of steps that lacks a failed rank.
 
-        No other worker can run what the failed one had to do behind its loop. Raises PeerLost.
+        No other worker can run what the failed one had to do after its loop. Raises PeerLost.
         """
         if not self.size or self._status.is_in_step:
             return
@@ -341,7 +342,7 @@ class ShardedRanks:
             self._engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
 
     def _remedy_without_wait(self, why: str, *, can_restart: bool, can_shrink: bool) -> None:
-        """Restart all workers, or end the job, at a place to which no replacement can come; return if it shrinks.
+        """Restart all workers, or end the job, where no replacement can catch up; return if the job shrinks instead.
 
         Collective. `why` tells the user what needs the missing rank; see `choose_remedy` for the other arguments.
         """

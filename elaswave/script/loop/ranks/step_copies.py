@@ -1,4 +1,4 @@
-"""Copies of a step's gradients and weights, for a replacement that repeats the lines behind `backward`.
+"""Copies of a step's gradients and weights, for a replacement that repeats the lines after `backward`.
 
 The survivors may have clipped and dropped the gradients by then, and updated the weights. Large copies cost memory, so
 they are made only once a rank has computed a value of its own between `backward` and the update.
@@ -91,7 +91,7 @@ class StepCopies:
             self._granted_bytes = HOST_BYTES_MAX if device == CPU else int(DEVICE_SHARE * never_used_memory(device))
 
     def after_backward(self) -> None:
-        """Copy the reduced gradients and the weights, or in a replacement, put the failed worker's in their place.
+        """Back up the all-reduced gradients and the weights; in a failed rank's replacement, load that backup instead.
 
         This is called when the script gets the gradients of all ranks.
         """

@@ -1,7 +1,7 @@
 """Finds the variables that differ between the ranks only for a part of a step, such as a loss before its all-reduce.
 
 They are equal at the safe points, so a single survivor would take them for shared, and give its own to a replacement.
-Each rank therefore notes digests behind the backward pass, at the 1st, 2nd, 4th and so on time of each place.
+Each rank therefore notes digests after the backward pass, at the 1st, 2nd, 4th and so on time of each place.
 """
 
 import json

@@ -41,9 +41,10 @@ class BatchAssignment:
         self.begin(0)
 
     def begin(self, batches: int, *, is_of_step: bool = True) -> None:
-        """Start a pass over so many batches, of which none is computed yet.
+        """Start to assign this number of batches to the workers; none is computed yet.
 
-        A real rank's batches of a step are left to its replacement; those of `job.share` go to the others at once.
+        While each worker is one rank, a failed rank's training batches wait for its replacement. Evaluation batches
+        (`job.share`) go to the other workers at once.
         """
         self._is_of_step = is_of_step
         self.all_batches = range(batches)
@@ -67,9 +68,9 @@ class BatchAssignment:
         self.begin(0)
 
     def own_batches(self) -> Iterator[bool]:
-        """Set `current` to each batch that this worker has left, and yield whether it is the last that counts.
+        """Set `current` to each of this worker's remaining batches, and yield whether it is the last that counts.
 
-        The fillers come last: they only give each rank a batch in the last round, and count as nothing.
+        Padding batches (fillers) come last. They give all ranks equally many batches, and add no gradients.
         """
         while missing := self.missing():
             self.current = missing[0]
@@ -103,7 +104,7 @@ class BatchAssignment:
         self.counts = False
 
     def missing(self) -> list[int]:
-        """Return the numbers of the batches that this worker has still to compute in the pass."""
+        """Return the numbers of the batches of this step or evaluation that this worker has still to compute."""
         agreed, computed = self._redistributed
         size = len(self.all_batches)
         ranks = self._ranks
@@ -132,7 +133,7 @@ class BatchAssignment:
         return number * self.pieces + self.piece
 
     def even_share(self, batches: int) -> Sequence[int]:
-        """Return the numbers of this worker's batches in a pass of so many, if the members stay the same.
+        """Return this worker's round-robin share of so many batches, provided that no worker fails or joins.
 
         If a rank's batches stay together, the share consists of all batches of some ranks.
         """

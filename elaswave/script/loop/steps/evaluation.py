@@ -68,7 +68,7 @@ class Evaluation(SharedBatches):
             loop.replay.resume()
 
     def _replayed(self) -> Iterator[Any]:
-        """Yield only the first batch in a replay, and then take the recorded results.
+        """Replay an evaluation in a worker that catches up: yield only its first batch, then load the recorded results.
 
         That batch is computed so that the script's variables exist.
         """

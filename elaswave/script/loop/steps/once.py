@@ -114,7 +114,7 @@ class Once:
     # -- results -----------------------------------------------------------------------------------------------
 
     def get(self, work: Callable[[], Any]) -> Any:
-        """Return the present batch's next result: the kept one, or else that of `work`."""
+        """Return the stored result of this batch's next `step.once` call, or else run `work` and store its result."""
         computation = self._computation
         assert computation is not None
         computation.calls += 1
@@ -210,9 +210,9 @@ class Once:
         self._replayed_calls.clear()
 
     def _outside_of_batches(self, line: str, work: Callable[[], Any]) -> Any:
-        """Return a sample in a replay or an abandoned step. Anywhere else outside of batches, raise ConfigError.
+        """Answer a `step.once` call with a recorded sample result, in a replay or in a step that a failure has aborted.
 
-        An abandoned step without a sample calls `work`.
+        Anywhere else outside of batches, raise ConfigError. An abandoned step without a sample calls `work`.
         """
         known_samples = self._replay.once_samples
         if self._status.step_is_abandoned and not known_samples.get(line):
@@ -233,7 +233,7 @@ class Once:
         return self._replay.decode(samples[min(self._replayed_calls[line], len(samples)) - 1])
 
     def _likely_line(self, line: str) -> str:
-        """Return the known line that most likely stands for an unknown one, in a script that was edited and resumed.
+        """Return the recorded `step.once` call site that best matches an unknown one, after the script was edited.
 
         That is the same line with other callers, or else the known lines are taken in order.
         """

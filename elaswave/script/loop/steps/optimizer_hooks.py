@@ -49,7 +49,10 @@ class OptimizerHooks:
             handle.remove()
 
     def _before_step(self, optimizer: torch.optim.Optimizer, _: object, options: dict[str, Any]) -> None:
-        """Check that an optimizer is kept and used at the right place, and prepare the loop and engine for its step."""
+        """Check before `optimizer.step()` that the optimizer is registered and isn't called within the batches.
+
+        Then prepare the loop and the engine for the update. In a replay of past steps, the update is suppressed.
+        """
         loop = self._loop
         loop.kept.check_optimizer(optimizer)
         self.has_stepped = True
@@ -90,7 +93,7 @@ class OptimizerHooks:
         return loss
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Record a kept optimizer's step, and let a coming successor of the main worker get the new state."""
+        """Record a registered optimizer's step, and pass the new state to the main worker's replacement, if any."""
         loop = self._loop
         if self._was_noting_numbers and self._was_noting_numbers.pop():
             loop.replay.numbers.is_active = True

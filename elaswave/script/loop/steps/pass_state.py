@@ -52,9 +52,10 @@ class PassState:
         self.release_gradients(sums)
 
     def _may_retain(self, sums: Sums) -> bool:
-        """Return whether to keep the gradients until the scales fit; sharded sums keep their own.
+        """Return whether to keep the float gradients, so that they can be summed again with other fixed-point scales.
 
-        A whole rank has one set of them, but a rank in a framework's loop one for each of its batches.
+        Sharded sums keep their own. A rank that accumulates in `.grad` (`ranks.whole`) has one set of gradients, but a
+        rank in a framework's loop has one for each of its batches.
         """
         ranks = self._ranks
         if not ranks.are_real or ranks.whole:
@@ -63,14 +64,14 @@ class PassState:
         return self._member.is_exact and num_elements <= RETAINED_MAX
 
     def add_to_sums(self, sums: Sums, weight: float, *, is_last: bool) -> None:
-        """Add the gradients in `.grad` to the sums, and retain them if other scales shall need no computation."""
+        """Accumulate `.grad` into the fixed-point sums, and perhaps retain it in case the sums need other scales."""
         self.rank_gradients = RankGradients(sums.parameters)
         if self.retains_batches:
             self._retained.append((weight, [parameter.grad for parameter in sums.parameters]))
         sums.accumulate(weight, is_last=is_last, may_overwrite=not self.retains_batches)
 
     def sum_again(self, sums: Sums) -> None:
-        """Begin the sums anew, and add the retained gradients."""
+        """Reset the gradient sums and add the retained gradients again, after the fixed-point scales have changed."""
         sums.begin(self._num_batches)
         for number, (weight, gradients) in enumerate(self._retained, 1):
             sums.prepare_batch()

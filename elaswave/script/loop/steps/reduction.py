@@ -170,10 +170,11 @@ class Reduction:
     def _must_recompute(
         self, sums: Sums, reports: Sequence[Report], rechecks: Sequence[Report], largest: Sequence[float]
     ) -> bool:
-        """Return whether the pass must start over, after mending the cause.
+        """Return whether the step's gradients must be computed or summed again, after correcting the cause.
 
-        It must if results or buffers differed, a collective's guess was wrong, scales did not fit, or the script
-        changed gradients unseen.
+        They must if the workers' results or buffers differed, a collective's guessed result was wrong, the fixed-point
+        scales did not fit, or the script changed gradients after their reduction began. It must if results or buffers
+        differed, a collective's guess was wrong, scales did not fit, or the script changed gradients unseen.
         """
         loop = self._loop
         states_of_workers = [report["state"] for report in reports]
@@ -211,9 +212,9 @@ class Reduction:
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
-        """Enforce a ruling of the checks for wrong results and begin the pass anew; return False if there is none.
+        """Act on a decision (ruling) of the checks for data corruption, and restart the step's batches.
 
-        If a member fails before all know the ruling, the others come to it again, or to another one.
+        Returns False if there is no such decision. If a worker fails before all know it, the others decide again.
         """
         if ruling is None:
             return False
@@ -258,7 +259,7 @@ class Reduction:
 
 
 def _side_reports(loop: "Loop") -> list[SideReport]:
-    """Return the reports that other parts of the loop add to the exchange at the end of a pass."""
+    """Return what other components, such as trackers and checkpoints, piggyback on each step's status all-gather."""
     side_reports = [
         SideReport(lambda: loop.reports.trackers.report() if loop.is_main else None, loop.reports.trackers.learn),
         SideReport(

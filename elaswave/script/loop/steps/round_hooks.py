@@ -79,7 +79,7 @@ class RoundHooks:
 
     @property
     def needs_stand_in(self) -> bool:
-        """Whether the first round's hooks need a batch that doesn't count, as this worker has none for them."""
+        """Whether this worker needs a dummy batch for the hooks of the first accumulation substep, having none."""
         loop = self._loop
         if not self._lacks_first_batch:
             return False
@@ -91,7 +91,7 @@ class RoundHooks:
         return self._up_to(0 if self._lacks_first_batch else self._round_for(number, is_last=is_last))
 
     def _round_for(self, number: int, *, is_last: bool) -> int:
-        """Return the round that must have begun when this worker computes a batch."""
+        """Return the gradient accumulation substep (round) that must have begun when this worker computes a batch."""
         loop = self._loop
         if not loop.engine.computes_alone:  # all pause at the same batch, as a hook may gather shards
             teams = len(loop.workers.ids) // loop.assignment.partners
@@ -115,7 +115,11 @@ class RoundHooks:
         return round_number * self._size + self._loop.assignment.turn % self._size
 
     def _up_to(self, wanted: int) -> Iterator[Any]:
-        """Yield `END_OF_ROUND`, at which the framework runs its hooks, until the round `wanted` has begun."""
+        """Advance to the gradient accumulation substep `wanted`, and yield `END_OF_ROUND` after each earlier one.
+
+        The framework runs its hooks at each such marker. What they change is recorded, for batches that are computed
+        late.
+        """
         loop = self._loop
         timeline = self._timeline
         timeline.show(timeline.round)  # a pass may have been undone
@@ -136,7 +140,7 @@ class RoundHooks:
             self._gradients.clear()
 
     def _open_empty_round(self) -> Iterator[Any]:
-        """Yield a pause for the hooks that open the present round, if this worker has had no batch in it."""
+        """Yield a marker for the hooks at an accumulation substep's start, if this worker has no batch in it."""
         if not self._is_round_open:
             self._is_round_open = True
             with self._loop.opening(self._own_number_in(self._timeline.round)):
@@ -144,7 +148,10 @@ class RoundHooks:
 
     @contextmanager
     def opening_round(self, *, has_hooks: bool) -> Iterator[None]:
-        """Interrupt the open batch for the hooks that begin the present round; `has_hooks`: the script has some."""
+        """Suspend the present batch while the hooks at the start of a gradient accumulation substep (round) run.
+
+        `has_hooks`: some of them are the script's.
+        """
         loop = self._loop
         if loop.replay.is_on or not loop.status.is_computing:
             yield
@@ -157,7 +164,10 @@ class RoundHooks:
 
     @contextmanager
     def _outside_of_batch(self, number: int) -> Iterator[None]:
-        """Give hooks the present round and the rank of batch `number`, and the open batch its own state afterwards."""
+        """Let hooks run as the rank of batch `number`, in the newest accumulation substep, amid another batch.
+
+        The interrupted batch gets its random state and its own substep's variables back afterwards.
+        """
         loop = self._loop
         timeline = self._timeline
         open_batch = loop.status.open_batch or 0
@@ -175,7 +185,10 @@ class RoundHooks:
 
     @contextmanager
     def computing(self, number: int) -> Iterator[None]:
-        """Show a batch the script's variables as the hooks before its round have left them."""
+        """Give a batch the script's variables as they were in its own gradient accumulation substep (round).
+
+        After a failure, the batch may be computed when the hooks of later substeps have already run.
+        """
         timeline = self._timeline
         self._is_round_open = True
         own_round = min(number // self._size, timeline.round)

@@ -126,6 +126,7 @@ class SharedBatches:
         return self._value_of(self.totals, name)
 
     def _value_of(self, values: Mapping[str, float], name: str) -> float:
+        """Return a logged metric by name; NaN if a worker that catches up lacks it, and otherwise raise KeyError."""
         if name in values:
             return values[name]
         if self._status.is_catching_up:

@@ -150,10 +150,10 @@ class Step(SharedBatches):
         return [*position, loop.member.size, loop.ranks.mode.main_rank, loop.ranks.sharded.had_all]
 
     def _before_backward(self) -> float:
-        """Put back the gradients of the rank's earlier batches, and return the factor for this batch's loss.
+        """Restore the gradients of the rank's earlier micro-batches, and return the factor for this batch's loss.
 
-        The backward pass then adds to them. The factor is 1 unless the batch's rank has several batches in the step.
-        It is 0 for a filler, whose gradients could reach other ranks through its collectives.
+        The backward pass then adds to them. The factor is 1 unless the batch's rank has several batches in the step. It
+        is 0 for a padding batch (filler), whose gradients could reach other ranks through its collectives.
         """
         loop = self._loop
         if loop.collectives.has_called and loop.collectives.is_in_filler:
@@ -171,7 +171,10 @@ class Step(SharedBatches):
     # -- a pass ------------------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Any]:
-        """Run one pass: yield this worker's batches, and then reduce the gradients of all workers."""
+        """Yield this worker's micro-batches of the step, and then all-reduce the gradients; that is one pass.
+
+        A worker that catches up replays the pass from the journal instead.
+        """
         loop = self._loop
         caller = next(loop.script.frames(), None)
         if successor.setup.is_running:
@@ -215,9 +218,9 @@ class Step(SharedBatches):
         loop.replay.resume()
 
     def _join_in_pass(self) -> bool:
-        """Join the job if its workers wait for this replacement in the pass, and return whether it has joined.
+        """Join the job if the survivors wait for this replacement within the step's batches; return whether it joined.
 
-        A framework runs hooks between the start of a step and its batches, so a replacement joins only behind these.
+        A framework runs hooks between the start of a step and its batches, so a replacement joins only after these.
         """
         loop = self._loop
         if not (loop.status.kind.is_of_framework and loop.ranks.catch_up.join_here()):
@@ -258,7 +261,7 @@ class Step(SharedBatches):
         return sums
 
     def _begin_pass_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
-        """Forget all batches that were computed in this pass, so that they are computed again.
+        """Discard the gradients and results of the step's batches so far, so that all are computed again.
 
         `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.
         """
@@ -303,7 +306,7 @@ class Step(SharedBatches):
     # -- computing ---------------------------------------------------------------------------------------------
 
     def _exchange_counts(self) -> None:
-        """Load this worker's batches, and exchange the values that `_count_first` has asked for, if it has.
+        """Load this worker's batches, and all-gather a count for each, such as its tokens, if `_count_first` has asked.
 
         After a failure, each batch was either counted by a survivor, or is now among the batches of one.
         """
@@ -325,9 +328,10 @@ class Step(SharedBatches):
         self._counts.update(loop.workers.exchange(activity, counts=concatenation(own_counts)).summaries["counts"])
 
     def _compute_own_batches(self, sums: Sums) -> Iterator[Any]:
-        """Yield this worker's remaining batches and fillers, and accumulate the gradients of those that count.
+        """Yield this worker's remaining micro-batches and padding batches, and accumulate the gradients of the former.
 
-        A batch comes twice if the determinism check is due.
+        A batch comes twice if the determinism check is due. The script's variables are restored after a batch that the
+        script should not count.
         """
         loop = self._loop
         for is_last in loop.assignment.own_batches():
@@ -373,9 +377,9 @@ class Step(SharedBatches):
                 loop.gradients.discard()  # they would become part of the next batch's
 
     def _accumulate(self, sums: Sums, number: int, *, is_last: bool) -> None:
-        """Add a batch's gradients to the sums, or set them aside if its rank has a further batch in this step.
+        """Add a batch's gradients to the exact sums, or hold them back if its rank has a further batch in this step.
 
-        Only the sum over ranks is exact. A real rank keeps its floats until the scales are known to fit.
+        A rank's own batches then add up as floats, as with DDP, and only the sum over ranks is exact.
         """
         ranks = self._loop.ranks
         of_rank = self._pass.rank_gradients
@@ -395,14 +399,14 @@ class Step(SharedBatches):
         return self._pass.rank_gradients.weight or self._weight
 
     def _fill_last_round(self) -> None:
-        """Add filler batches, which count as nothing, so that every rank comes to the collectives of the last round."""
+        """Add padding batches without gradients, so that all ranks have equally many and call the same collectives."""
         loop = self._loop
         size = loop.ranks.size or loop.ranks.sharded.size // loop.assignment.partners
         always_fills = loop.ranks.are_own and size > 1 and not loop.status.kind.is_of_framework
         loop.assignment.fill_last_round(size if always_fills else loop.collectives.round_size)
 
     def _load_filler(self, number: int) -> Any:
-        """Load a batch that only fills the last round. As under torchrun, it is an early batch of the epoch.
+        """Load a batch that pads the ranks to equal lengths. As under torchrun, it is an early batch of the epoch.
 
         For a stream, it is a copy of the step's last batch.
         """
@@ -412,7 +416,7 @@ class Step(SharedBatches):
         return copy.deepcopy(self._load(len(self.batches) - 1))
 
     def _compute_batches_of_others(self) -> Iterator[Any]:
-        """Yield the batches that this worker computes only for a check, and keep just the digests of their gradients.
+        """Yield other workers' batches to be recomputed, and keep only gradient hashes, to detect data corruption.
 
         They come first, while the sums are empty and take no memory.
         """
@@ -426,7 +430,10 @@ class Step(SharedBatches):
             del loop.checks.rechecks.pending[0]
 
     def _compute_stand_in(self) -> Iterator[Any]:
-        """Yield the step's first batch without effect. The script counts it only if this worker has no other."""
+        """Yield the step's first batch as a dummy, for framework hooks that need one, and discard its gradients.
+
+        Its changes to the script's variables stay only if this worker has no other batch.
+        """
         loop = self._loop
         batch = copy.deepcopy(self._any_loaded(0))
         if loop.assignment.first_left is not None:
