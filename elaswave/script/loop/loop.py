@@ -311,8 +311,10 @@ class Loop:
         except GeneratorExit:
             self.status.is_left = True
             ends_job = not self.member.is_in_with_block
-            is_left_at_top = self.engine.has_pending_step and not step.passes  # what follows may change the weights
-            if (ends_job or is_left_at_top) and is_left_by_choice(_frame_of_script(self.script.frames())):
+            is_left_before_batches = (
+                self.engine.has_pending_step and not step.passes
+            )  # what follows may change the weights
+            if (ends_job or is_left_before_batches) and is_left_by_choice(_frame_of_script(self.script.frames())):
                 with errors_end_worker(self.member):
                     if ends_job:
                         self.end(is_early=True)
@@ -499,8 +501,8 @@ class Loop:
     def is_between_batches(self) -> bool:
         """Whether this worker is in its training, at a place outside of batches that all workers pass."""
         is_in_batch = self.status.is_computing or self.script.will_put_back
-        is_along = self.replay.is_following or not self.is_catching_up
-        return self.status.index >= 0 and is_along and not (self.member.has_finished or is_in_batch)
+        follows_others = self.replay.is_following or not self.is_catching_up
+        return self.status.index >= 0 and follows_others and not (self.member.has_finished or is_in_batch)
 
     @property
     def is_catching_up(self) -> bool:
@@ -546,9 +548,9 @@ class Loop:
         """
         runs_ahead = self.adapter.may_run_ahead and self.member.device != CPU and not self.engine.computes_alone
         is_needed = runs_ahead or self.ranks.advances_iterators or not self.ranks.are_own
-        is_open = is_needed and not self.gradients.is_determinism_checked
+        is_pending = is_needed and not self.gradients.is_determinism_checked
         shares_batches = len(self.workers.ids) > 1 or (self.status.kind.is_of_framework and self.ranks.lack_workers)
-        return is_open and shares_batches and self.are_kernels_exact
+        return is_pending and shares_batches and self.are_kernels_exact
 
     @property
     def are_kernels_exact(self) -> bool:

@@ -90,11 +90,11 @@ class Fallback:
                 self.restart_job(f"the script has failed {where} ({problem})")
                 error.add_note(CANNOT_RESTART)
         elif replay.mode is Mode.FEW and isinstance(error, Differs) and replay.num_skipped:
-            self._give_way(f"a new worker that has skipped steps {error}".partition(". ")[0])
+            self._exit_for_full_replay(f"a new worker that has skipped steps {error}".partition(". ")[0])
         elif replay.mode is Mode.FEW and replay.has_replayed and not isinstance(error, Differs):
-            self._give_way(f"a new worker has failed {where} ({problem})")
+            self._exit_for_full_replay(f"a new worker has failed {where} ({problem})")
 
-    def _give_way(self, problem: str) -> None:
+    def _exit_for_full_replay(self, problem: str) -> None:
         """End this new worker, so that the next one replays all steps; the other workers go on.
 
         Returns if this process is no launcher's worker, or the mode can't be marked in the run folder.

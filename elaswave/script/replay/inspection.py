@@ -241,13 +241,13 @@ class Inspector:
             if path in self.causes or len(self.causes) < ALL_CAUSES_MAX:
                 self.causes[path] += num_steps
                 self._times_found[path] += 1
-        lasting = [
+        persistent_causes = [
             path
             for path, times in self._times_found.items()
             if times >= TELL_AFTER and self.causes[path] >= TELL_SHARE * self._num_inspected_steps and path != NEW_CODE
         ]
-        if lasting:
-            names = format_paths(sorted(lasting, key=len)[:CAUSES_MAX])
+        if persistent_causes:
+            names = format_paths(sorted(persistent_causes, key=len)[:CAUSES_MAX])
             shown = names if len(names) <= NAMES_WIDTH else f"{names[: NAMES_WIDTH - 3]}..."
             self._loop.checks.hints.tell_any_script(
                 "no skips",

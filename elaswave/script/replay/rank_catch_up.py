@@ -113,12 +113,12 @@ class RankCatchUp:
     def place_of_wait(self) -> dict[str, Any]:
         """Return what a replacement needs besides the state, to join at the place where the survivors wait."""
         loop = self._loop
-        is_in_tail = loop.status.present_step is not None and not loop.status.is_computing
+        is_outside_of_batches = loop.status.present_step is not None and not loop.status.is_computing
         return {
             "is_in_pass": loop.status.is_computing,
             "log": loop.collectives.log() if loop.status.is_computing else [],
             "buffers": loop.buffers.start_values() if loop.status.is_computing else None,
-            "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
+            "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_outside_of_batches else None,
             "copies": loop.ranks.step_copies.of_safe_point(),
             "trackers": loop.reports.trackers.run_ids,
             "exponents": loop.gradients.exponents,
@@ -373,7 +373,7 @@ class RankCatchUp:
         holders = self._loop.script.reachable_objects() if addresses else ()
         return {path for holder in holders for path, _, part in holder.parts() if _address_of(part) in addresses}
 
-    def _name_unlike(self, package: Mapping[str, Any]) -> None:
+    def _warn_of_new_differences(self, package: Mapping[str, Any]) -> None:
         """Warn of variables that differ from the survivors' here, though they never differed between the ranks.
 
         Nothing tells whether such a value is the rank's own, and it may have gone into a collective's operand.
@@ -398,7 +398,7 @@ class RankCatchUp:
             and self._point.meeting != Meeting.BETWEEN_STEPS
             and not loop.status.kind.is_of_framework
         ):
-            self._name_unlike(package)
+            self._warn_of_new_differences(package)
             self.before_update()
         loop.ranks.snapshots.adopt(self._point, package)
         self._take_gradients(place)

@@ -345,9 +345,9 @@ class Replay:
             return False
         while (event := self.peek()) is not None and event.kind != kind:
             if self.journal.position > self._lenient_until:
-                own = f"{ACTIVITIES[kind]} after {self._newcomer.member.step} steps"
+                own_activity = f"{ACTIVITIES[kind]} after {self._newcomer.member.step} steps"
                 of_others = ACTIVITIES[ReplayKind(event.kind)]
-                raise Differs(f"{own}, where the script of the others {of_others}. {REMEDY}")
+                raise Differs(f"{own_activity}, where the script of the others {of_others}. {REMEDY}")
             if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT, ReplayKind.COLLECTIVE):
                 return False
             self._events.popleft()

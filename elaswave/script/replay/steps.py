@@ -235,8 +235,8 @@ class ReplayedSteps:
         is_needed = self.needs_batches if is_of_framework else self._script_needs_batch(caller)
         computes = is_needed or self._batch is NO_BATCH
         if computes:
-            stand_ins = self._stand_ins(step)
-            yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
+            dummy_batches = self._dummy_batches(step)
+            yield from dummy_batches if is_of_framework else self._probes.hand_out(dummy_batches, caller)
         else:
             shortcuts.give_zero_gradients(loop.kept.parameters())
         yield from step._round_hooks.replayed() if step._round_hooks else ()
@@ -281,7 +281,7 @@ class ReplayedSteps:
         """Return whether the loop over batches in this frame may count or collect, so that a replay must run it."""
         return caller is None or self._probes.may_count(caller)
 
-    def _stand_ins(self, step: "Step") -> Iterator[Any]:
+    def _dummy_batches(self, step: "Step") -> Iterator[Any]:
         """Yield the loop's first batch as a dummy in a replay, as often as the script sees a batch in this step.
 
         Then the variables of the loop over batches exist, and no list that it fills is empty. If a replacement's replay

@@ -438,11 +438,11 @@ class StatisticsOfFirstRank(Counts):
             before = dict(zip(self.refs, self.start_tensors(), strict=True))
             parts = change.split([start_tensor.numel() for start_tensor in self._tensors])
             for (norm, name), part in zip(self.refs, parts, strict=True):
-                part *= 1 if name == COUNT else _kept_share(norm, before.get((norm, COUNT), 0), turn)
+                part *= 1 if name == COUNT else _decay_factor(norm, before.get((norm, COUNT), 0), turn)
         return change
 
 
-def _kept_share(norm: Any, count_before: torch.Tensor | int, turn: Turn) -> torch.Tensor:
+def _decay_factor(norm: Any, count_before: torch.Tensor | int, turn: Turn) -> torch.Tensor:
     """Return the share of a batch's change to a norm layer's statistics that is left at the end of the step.
 
     Each later micro-batch of rank 0 decays that change. `turn` is the batch's index among these, and their number.

@@ -151,5 +151,5 @@ def _are_all_coming(loop: "Loop") -> bool:
 def _can_restart(loop: "Loop") -> bool:
     """Return whether a restart can begin from the last step, and need not repeat an earlier training of the script."""
     member = loop.member
-    has_earlier_ones = member.checkpoints.are_on or not member.training_index
-    return bool(loop.checkpointing.last_step.script_state) and has_earlier_ones and member.restart.is_possible
+    can_skip_earlier_trainings = member.checkpoints.are_on or not member.training_index
+    return bool(loop.checkpointing.last_step.script_state) and can_skip_earlier_trainings and member.restart.is_possible

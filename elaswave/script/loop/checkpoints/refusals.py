@@ -118,7 +118,7 @@ class LateRefusal:
             self._save_last(folder)
         elif this_worker.is_main and loop.status.present_step is None and loop.engine.computes_alone:
             # After a loop the others may end the job without repeating what has failed here.
-            self._save_share(folder, is_first=_create(self._saved_file(folder)))
+            self._save_own_part(folder, is_first=_create(self._saved_file(folder)))
 
     def _ends_job(self, error: Exception) -> bool:
         """Report the script's error, wait briefly for the job's decision, and return whether the job ends with it.
@@ -154,9 +154,9 @@ class LateRefusal:
         An unsharded state is saved only by the first worker that comes here.
         """
         is_first = _create(folder / REFUSED_FILE) and not self._saved_file(folder).exists()
-        self._save_share(folder, is_first=is_first)
+        self._save_own_part(folder, is_first=is_first)
 
-    def _save_share(self, folder: Path, *, is_first: bool) -> None:
+    def _save_own_part(self, folder: Path, *, is_first: bool) -> None:
         """Save this worker's part of the last state.
 
         That is its shard; or if it `is_first`, the unsharded state, or failing that the weights.

@@ -100,7 +100,7 @@ class StateComparison:
         others = {tuple(report["others"]) for report in reports}
         if len(weights) > 1 or len(others) > 1:
             step = self._member.step
-            self._leave_out_new_members(reports)
+            self._evict_diverged_new_members(reports)
             why = (
                 f"differs between the workers after step {step}. Something that the scripts decide by differs between "
                 "workers: keep it, as in job.keep(model, optimizer, scheduler, values) with a dict of your own values, "
@@ -123,7 +123,7 @@ class StateComparison:
             return ""
         return f". Or the optimizer rounds otherwise on another kind of machine: {machines[0]}; but also {machines[1]}"
 
-    def _leave_out_new_members(self, reports: Sequence[dict[str, Any]]) -> None:
+    def _evict_diverged_new_members(self, reports: Sequence[dict[str, Any]]) -> None:
         """Evict the workers that joined later and whose weights differ, if the oldest workers agree with each other.
 
         The evicted workers raise Differs, and the others PeerLost.

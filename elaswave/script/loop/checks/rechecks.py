@@ -151,11 +151,15 @@ class Rechecks:
         ids = loop.workers.ids
         first = ids.index(loop.workers.own_id) - loop.assignment.turn
         newcomers = docket.newcomers_in(step)
-        new_turns = {(index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers}
+        new_worker_indices = {
+            (index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers
+        }
         num_owners = min(len(ids), num_batches, loop.ranks.whole or loop.status.kind.ranks_in_round or num_batches)
-        if new_turns >= {*range(num_owners)} or (len(new_turns) > 1 and not loop.engine.computes_alone):
+        if new_worker_indices >= {*range(num_owners)} or (
+            len(new_worker_indices) > 1 and not loop.engine.computes_alone
+        ):
             return None
-        return checks_of_newcomers(new_turns, num_owners, len(ids))
+        return checks_of_newcomers(new_worker_indices, num_owners, len(ids))
 
     @property
     def _may_repeat_batches(self) -> bool:

@@ -359,13 +359,13 @@ class BatchCollectives:
             return None
         sizes, of_script, guessed, stored_ranks, _ = zip(*filter(None, reports), strict=True)
         self._stored_ranks.review(stored_ranks, self._loop.ranks)
-        has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
+        script_saw_guesses = any(of_script) and any(guessed) and not self._are_of_script
         self._learn(max(sizes), any(of_script))
         knowledge = self._gather_round_results() if any(guessed) else {}
         self._has_results = True
         is_wrong = not all(known.is_final for known in knowledge.values())
         self._has_guessed_wrong |= is_wrong
-        if is_wrong or has_shown_too_much:
+        if is_wrong or script_saw_guesses:
             return knowledge
         self._knowledge |= {place: Knowledge(known.results) for place, known in knowledge.items()}
         return None
@@ -380,12 +380,12 @@ class BatchCollectives:
         Each substep (round) also says how many of its results are certain. Collective.
         """
         loop = self._loop
-        own = {
+        own_calls = {
             number: [[[*call] for call in calls], finished] for number, (calls, finished, _) in self._reports.items()
         }
         reports = {
             number: Report([*map(Call._make, calls)], finished)
-            for of_worker in states.all_gather(loop.workers.group, own, loop.member.device)
+            for of_worker in states.all_gather(loop.workers.group, own_calls, loop.member.device)
             for number, (calls, finished) in of_worker.items()
         }
         knowledge = dict[RoundPosition, Knowledge]()

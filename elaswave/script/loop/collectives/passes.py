@@ -173,13 +173,14 @@ class Attempt:
             raise _Unanswered
         return [value if rank == self._rank else copy_of(other) for rank, other in enumerate(values)]
 
-    def _guess(self, own: Any, known: Result | None) -> list[Any]:
+    def _guess(self, own_value: Any, known: Result | None) -> list[Any]:
         """Return guessed values of all ranks: their earlier ones.
 
         This rank's value stands in for one that is unknown, or whose shapes or dtypes differ from it.
         """
-        earlier = [own] * self._ranks if known is None or len(known.values) < self._ranks else known.values
-        layout = _layout_of(own)
+        earlier = [own_value] * self._ranks if known is None or len(known.values) < self._ranks else known.values
+        layout = _layout_of(own_value)
         return [
-            own if rank == self._rank or _layout_of(value) != layout else value for rank, value in enumerate(earlier)
+            own_value if rank == self._rank or _layout_of(value) != layout else value
+            for rank, value in enumerate(earlier)
         ]

@@ -87,8 +87,8 @@ class UnusedGradients:
         step = self._committed
         self._committed = None
         if not step.is_updated:
-            is_left = step.has_finite_gradients and self._has_gradients()
-            self._first_unused = (self._first_unused or step.number) if is_left else 0
+            are_gradients_unused = step.has_finite_gradients and self._has_gradients()
+            self._first_unused = (self._first_unused or step.number) if are_gradients_unused else 0
             return
         first = self._first_unused
         self._first_unused = 0

@@ -121,17 +121,17 @@ class Kernels:
         self._num_steps += 1
         member = self._member
         now_s = member.recorder.clock.monotonic()
-        if self._num_steps == COUNTED_STEP and self._tells_price():
+        if self._num_steps == COUNTED_STEP and self._reports_overhead():
             self._counter = CallCounter(member.device, member.recorder.clock)
             self._counted_since = now_s, member.entered_epoch
         elif (counter := self._stop_counting()) is not None:
             began_s, epoch = self._counted_since
             if epoch == member.entered_epoch:
-                self._tell_price(counter, now_s - began_s)
+                self._warn_of_overhead(counter, now_s - began_s)
             else:  # a recovery has stretched the step
                 self._num_steps = COUNTED_STEP - 1
 
-    def _tells_price(self) -> bool:
+    def _reports_overhead(self) -> bool:
         """Return whether this worker measures and reports how much time the deterministic kernels cost."""
         is_strict = overrides.ARE_POSSIBLE and is_strictness_ours()
         return is_strict and self._status.is_main and not this_worker.has_joined_late and self._member.device != CPU
@@ -143,7 +143,7 @@ class Kernels:
             counter.stop()
         return counter
 
-    def _tell_price(self, counter: CallCounter, step_s: float) -> None:
+    def _warn_of_overhead(self, counter: CallCounter, step_s: float) -> None:
         """Warn of the time that deterministic kernels add to a step of `step_s` seconds, if that is worth telling."""
         with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
             if line := describe_overhead(counter.overhead(), step_s, attention.missing_package(self._member.device)):

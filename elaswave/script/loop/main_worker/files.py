@@ -141,15 +141,16 @@ class Files:
             # A successor's next lines may need the file, and the others wait before this one.
             if as_successor.is_main and (problem := try_write(write, self._in_substitute_folder(path))):
                 raise OSError(problem)
-        elif used := self._write(path, write):
-            self._saved_paths = [*(other for other in self._saved_paths if other != str(used)), str(used)][
-                -WRITTEN_MAX:
-            ]
+        elif written_path := self._write(path, write):
+            self._saved_paths = [
+                *(other for other in self._saved_paths if other != str(written_path)),
+                str(written_path),
+            ][-WRITTEN_MAX:]
             self._num_saves += 1
-            self._first_path = self._first_path or str(used)
+            self._first_path = self._first_path or str(written_path)
             self._saving_run = str(self._loop.member.run_folder)
             self._unlink_deleted()
-            if used != path and not self._link(used, path):
+            if written_path != path and not self._link(written_path, path):
                 self._save_value(path, value)
 
     def save_after_training(self, outside: OutsideTraining, path: Path, value: Any) -> None:
@@ -211,14 +212,14 @@ class Files:
                 "processes"
             )
             return
-        own_folder, other = _differing_folders(missed, last)
-        for used in map(Path, self._saved_paths):
-            if other in used.parents:
-                self._link(used, own_folder / used.relative_to(other))
+        own_folder, job_folder = _differing_folders(missed, last)
+        for written_path in map(Path, self._saved_paths):
+            if job_folder in written_path.parents:
+                self._link(written_path, own_folder / written_path.relative_to(job_folder))
         if self._saving_run == str(
             self._loop.member.run_folder
         ):  # a resumed run writes nothing to the earlier one's folder
-            self._substitute_folders[own_folder] = other
+            self._substitute_folders[own_folder] = job_folder
             self._knows_folders = True
 
     def _own_path_of_last_save(self) -> Path | None:
@@ -229,9 +230,13 @@ class Files:
         own_first = self._first_missed_path
         if not self._loop.replay.num_skipped or own_first is None or own_first == Path(self._first_path):
             return None
-        own_folder, other = _differing_folders(own_first, Path(self._first_path))
+        own_folder, job_folder = _differing_folders(own_first, Path(self._first_path))
         last = Path(self._saved_paths[-1])
-        return own_folder / last.relative_to(other) if own_folder != own_first and other in last.parents else None
+        return (
+            own_folder / last.relative_to(job_folder)
+            if own_folder != own_first and job_folder in last.parents
+            else None
+        )
 
     def _link(self, used: Path, own_path: Path) -> bool:
         """Link or copy the file at `used` to `own_path`, if the script has made that folder; return False on failure.
@@ -259,8 +264,8 @@ class Files:
 
         A script deletes its older checkpoints on one worker, and the links would keep the disk full.
         """
-        for own_path, used in [*self._links.items()]:
-            if used.parent.is_dir() and not used.exists():
+        for own_path, target in [*self._links.items()]:
+            if target.parent.is_dir() and not target.exists():
                 own_path.unlink(missing_ok=True)
                 del self._links[own_path]
 

@@ -110,9 +110,9 @@ class Wait:
 
     def _is_silent(self, worker_id: str) -> bool:
         """Return whether a neighbour has sent no new heartbeat for `SILENCE_S`."""
-        sign = worker_id, self._communicator.notes_with(HEARTBEAT_TAG).get(worker_id)
-        if sign != self._last_sign:
-            self._last_sign = sign
+        heartbeat = worker_id, self._communicator.notes_with(HEARTBEAT_TAG).get(worker_id)
+        if heartbeat != self._last_sign:
+            self._last_sign = heartbeat
             self._silence = Deadline(SILENCE_S)
         return self._silence.passed()
 

@@ -166,11 +166,11 @@ class MainRestart:
         if loop.workers.is_first and member.step:
             loop.checkpointing.saver.save()
         num_coming = member.restart.agree_on_coming(group)  # also waits for the checkpoint
-        finding = gather_json(group, member.restart.finds_last_step)
-        if not any(finding):
+        finds_checkpoint = gather_json(group, member.restart.finds_last_step)
+        if not any(finds_checkpoint):
             self._is_impossible = True
             return
-        if not all(finding):  # the workers of another node would begin at step 1
+        if not all(finds_checkpoint):  # the workers of another node would begin at step 1
             raise _error_of(loop, caveat)
         loop.workers.waiting.end()
         if loop.is_main:

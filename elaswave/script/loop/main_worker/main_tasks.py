@@ -185,7 +185,7 @@ class MainTasks:
         self._wait_for_main(do_all_wait=do_all_wait)
         if self._position() is not None and (loop := self._loop()) is not None:
             loop.ranks.wait_for_main()
-        if not self._may_be_point():
+        if not self._may_hand_over_here():
             return
         if not successor.setup.is_explicit:
             successor.MAIN_WORKER_QUESTIONS.check()
@@ -202,7 +202,7 @@ class MainTasks:
             else:
                 self._stands_in_for = view.main  # this may be the last chance to save the model
         if (loop := self.last_loop()) is not None:
-            self._review_setup(loop, is_of_script=loop.member.has_finished and successor.is_script_asking())
+            self._check_main_setup(loop, is_of_script=loop.member.has_finished and successor.is_script_asking())
 
     def _wait_for_main(self, *, do_all_wait: bool) -> None:
         """Wait until the main worker is past the present position, unless this worker has waited here already.
@@ -276,7 +276,7 @@ class MainTasks:
         handed over.
         """
         loop = self.last_loop()
-        if loop is None or not self._may_be_point():
+        if loop is None or not self._may_hand_over_here():
             return None
         point = points.pass_site(loop.replay, site)
         if as_successor.is_on_its_way():
@@ -295,7 +295,7 @@ class MainTasks:
             self._wait_for_main(do_all_wait=True)
         self.pass_point("the end of the training")
 
-    def _may_be_point(self) -> bool:
+    def _may_hand_over_here(self) -> bool:
         """Return whether a failed main worker's `if is_main:` work could be handed to its replacement at this place.
 
         That is so only outside of batches, and only if the script has main-only setup, which a replacement must run.
@@ -355,7 +355,7 @@ class MainTasks:
         with assigned(self, _is_standing_in=True, _stands_in_for=view.main if view else ""):
             yield
 
-    def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
+    def _check_main_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
         """Warn if `if is_main:` work falls to a survivor that has skipped the main-only setup, or is left undone.
 
         `is_of_script`: the script's own code asks after the training; this may then save and raise LaunchError.

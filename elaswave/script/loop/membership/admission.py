@@ -300,7 +300,7 @@ class Admission:
         if not all(progress[peer].catch_up_stage in AWAITED_STAGES for peer in peers):
             return
         if at_safe_point := [peer for peer in peers if progress[peer].catch_up_stage in FETCHING_STAGES]:
-            self._lend_state(at_safe_point)
+            self._send_state_before_join(at_safe_point)
         elif all(progress[peer].can_join for peer in peers):
             self._admit_replacements(peers, ranks_state)
         elif world.rank in peers and not progress[world.rank].can_join:
@@ -326,7 +326,7 @@ class Admission:
         loop.script.compare(world, survivors, peers, self._member.device, own_paths, has_been_main=has_been_main)
         return sent
 
-    def _lend_state(self, peers: Sequence[int]) -> None:
+    def _send_state_before_join(self, peers: Sequence[int]) -> None:
         """Send the model and optimizer state and the ranks' variables to replacements that have not joined yet.
 
         Their replay has reached the safe point, where all ranks last sent a snapshot of their variables to their

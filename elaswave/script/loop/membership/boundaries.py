@@ -406,10 +406,10 @@ class Boundaries:
             return "the training is to begin with all ranks"
         if self._status.kind.is_of_framework and self._member.step + 1 == loop.data.epochs.last_step:
             return "the training is to end with all ranks"
-        is_steered = (
+        collective_affects_training = (
             self._status.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable
         )
-        return "the script may sum the variables of all ranks next" if is_steered else ""
+        return "the script may sum the variables of all ranks next" if collective_affects_training else ""
 
     @property
     def is_replacement_coming(self) -> bool:

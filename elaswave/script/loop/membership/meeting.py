@@ -67,7 +67,7 @@ class Meetings:
         """
         self.count += 1
         number = NUMBER.pack(self.membership.training_index, self.count)
-        have_all_come = self._ask_tree if self._is_large else self._ask_all
+        have_all_come = self._poll_tree_barrier if self._is_large else self._poll_flat_barrier
         deadline = Deadline(max(self._communicator.timeout_s, patience_s))
         while True:
             self._meanwhile()
@@ -83,14 +83,14 @@ class Meetings:
             self._last_passed = number
             self.release_neighbours()
 
-    def _ask_all(self, number: bytes) -> bool:
+    def _poll_flat_barrier(self, number: bytes) -> bool:
         """Tell all other workers that this one has reached barrier `number`; return whether they all have."""
         others = {*self.membership.worker_ids} - self.membership.gone() - {self._communicator.worker_id}
         self._tell(others, COME_TAG, number)
         notes = self._communicator.notes_with(COME_TAG)
         return all(notes.get(worker_id, b"") >= number for worker_id in others)  # big-endian bytes sort as numbers
 
-    def _ask_tree(self, number: bytes) -> bool:
+    def _poll_tree_barrier(self, number: bytes) -> bool:
         """Poll a tree barrier: tell the parent once this worker's subtree has arrived, and return whether all have."""
         if self._communicator.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
             return True

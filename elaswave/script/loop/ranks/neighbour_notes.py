@@ -49,8 +49,8 @@ def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
     from elaswave.state.zero import snapshot_ring  # a loop of the script's own needs nothing of that package
 
     holders = snapshot_ring.holders(workers.domains_of(workers.ids), max(1, copies))
-    own = workers.group.rank
-    return Neighbours(holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer])
+    own_rank = workers.group.rank
+    return Neighbours(holders[own_rank], [peer for peer, of_peer in enumerate(holders) if own_rank in of_peer])
 
 
 def row_for(note: bytes, num_workers: int) -> Row:

@@ -271,7 +271,7 @@ class RankSnapshots:
         self._results_bytes = 0
         self.norms = []
         self.schedules.note()
-        self._name_too_large(self._own.committed.left_out)
+        self._warn_of_too_large(self._own.committed.left_out)
 
     def _forget_deleted(self, changed: Iterable[str]) -> None:
         """Note which of these differing paths no rank has any more, and forget the oldest such beyond a bound.
@@ -287,7 +287,7 @@ class RankSnapshots:
             oldest, _ = self._deleted_paths.popitem(last=False)
             self.differing.discard(oldest)
 
-    def _name_too_large(self, paths: Collection[str]) -> None:
+    def _warn_of_too_large(self, paths: Collection[str]) -> None:
         """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
         untold = sorted(filter(self._notices.claim, self._own.too_large.intersection(paths)))
         if untold and self._status.is_main:
@@ -362,10 +362,10 @@ class RankSnapshots:
         the variables that have never differed between the ranks.
         """
         present = self.present_values()
-        alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
+        shared_changes = {path: present.records[path] for path in self.changed_paths() - self.differing}
         held = {rank: values_of(values.encode()) for rank, values in self.held.items()}
         for values in held.values():
-            values.records |= alike
+            values.records |= shared_changes
         return {rank: values.encode() for rank, values in (held | {self._ranks.own: present}).items()}
 
     def describe_lost_changes(self) -> str:
@@ -412,8 +412,8 @@ class RankSnapshots:
         That is their last snapshots of script variables, which variables differ between ranks, and the results of
         collectives, gradient norms and scheduler states recorded with or since those snapshots.
         """
-        now = self.capture()
-        capture = self._before_update or now
+        present_capture = self.capture()
+        capture = self._before_update or present_capture
         own_row = {
             "held": {rank: as_tensor(self.held[rank].encode()) for rank in ranks if rank in self.held},
             "differing": sorted(self.differing),
@@ -430,11 +430,11 @@ class RankSnapshots:
             "values": {rank: values for row in rows for rank, values in row["held"].items()},
             "of_survivor": as_tensor(self._own.committed.encode()),
             "differing": sorted(self.differing),
-            "changed": sorted({*now.paths, *self._own.committed.paths}),
+            "changed": sorted({*present_capture.paths, *self._own.committed.paths}),
             "before_update": rows[0]["before_update"],
             "shared": sorted(shared - self.differing),
             "is_shared_proven": bool(second),
-            "at_wait": as_tensor(self.present_values(now).encode()),
+            "at_wait": as_tensor(self.present_values(present_capture).encode()),
             "results": self.results,
             "norms": self.norms,
             "schedules": self.schedules.noted(),
@@ -477,7 +477,7 @@ class RankSnapshots:
         of_ranks = {rank: known[rank] for rank in missing if rank in known} | {self._ranks.own: own_data}
         self.for_checkpoint = {}
         if at_safe_point and workers.is_first and missing:
-            self._name_compared_in_part(missing, self._own.compared_in_part())
+            self._warn_of_partial_comparison(missing, self._own.compared_in_part())
         for peer in range(workers.group.size):
             if workers.is_first or peer == workers.group.rank:
                 own_part = {rank: as_tensor(data) for rank, data in of_ranks.items()}
@@ -507,7 +507,7 @@ class RankSnapshots:
         if (stored := self.for_checkpoint.get(self._ranks.own)) is not None:
             values = values_of(as_bytes(stored))
             self._restore(values)
-            self._name_compared_in_part([self._ranks.own], self._overlooked_arrays(values))
+            self._warn_of_partial_comparison([self._ranks.own], self._overlooked_arrays(values))
 
     def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
         """Set the script's variables to these values, or only those in `paths`.
@@ -517,7 +517,7 @@ class RankSnapshots:
         self._restore(values, paths)
         if paths is None:
             doubtful = [*self._own.compared_in_part(), *self._overlooked_arrays(values)]
-            self._name_compared_in_part([self._ranks.own], doubtful)
+            self._warn_of_partial_comparison([self._ranks.own], doubtful)
 
     def _overlooked_arrays(self, values: RankValues) -> list[str]:
         """Return the paths of large arrays whose changes the values may lack.
@@ -527,7 +527,7 @@ class RankSnapshots:
         changed = self._script.changes.changed_elsewhere - {*values.paths, *values.left_out}
         return [path for path in self._own.arrays_compared_in_part() if path in changed]
 
-    def _name_compared_in_part(self, ranks: Sequence[int], paths: Sequence[str]) -> None:
+    def _warn_of_partial_comparison(self, ranks: Sequence[int], paths: Sequence[str]) -> None:
         """Warn that these ranks may lack a recent change in variables that are too large to be compared whole."""
         if paths:
             worker_log.warning(COMPARED_IN_PART.format(rank=", ".join(map(str, ranks)), paths=format_paths(paths)))

@@ -236,8 +236,8 @@ class Ranks:
         skeletons, reducing = zip(
             *workers.gather(activity, [states.pack([rank, value], tensors), is_reducing]), strict=True
         )
-        is_carried = device != CPU and engine.is_on_device and not any(reducing)
-        pairs = states.gather_packed(group, skeletons, tensors, device, on_device if is_carried else None)
+        uses_backend = device != CPU and engine.is_on_device and not any(reducing)
+        pairs = states.gather_packed(group, skeletons, tensors, device, on_device if uses_backend else None)
         return sorted(pairs, key=itemgetter(0))
 
     # -- real or imitated --------------------------------------------------------------------------------------

@@ -228,13 +228,15 @@ class ShardedRanks:
         if has_awaited_start:
             snapshots.restore_stored()
         elif newest is not None and changed_ranks:
-            self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
+            self._restore_variables_of(
+                changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial
+            )
         if None in rows or has_awaited_start or (newest is not None and changed_ranks):
             rows = self._workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
         snapshots.commit_meeting(rows)
         self._note_point(self._here)
 
-    def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
+    def _restore_variables_of(self, ranks: Sequence[int], *, is_witness: bool) -> None:
         """Restore the last snapshot of these ranks' script variables on their new workers. Collective.
 
         What the survivors have changed since is left out, as the failed rank would have changed it, too. `is_witness`:

@@ -62,10 +62,10 @@ class Reduction:
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
         self._pass.release_gradients(sums)
-        of_batches: BatchTotals = summaries["batches"]
-        of_batches.check(len(self._step.batches))
+        totals: BatchTotals = summaries["batches"]
+        totals.check(len(self._step.batches))
         is_audited = loop.checks.rechecks.audits_sums(rechecks)
-        divisor = (of_batches.weight or 1.0) / self._pass.summed_rounds
+        divisor = (totals.weight or 1.0) / self._pass.summed_rounds
         sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
         if self._is_overruled(sums, loop.checks.rechecks.review_sums(sum_digests)):
             return False
@@ -91,7 +91,7 @@ class Reduction:
         sums.rescale(largest)
         loop.buffers.commit(statistics, len(self._step.batches) * loop.assignment.pieces, of_first_batch)
         loop.checks.rechecks.note_agreed(rechecks)
-        of_batches.store_in(self._step)
+        totals.store_in(self._step)
         self._step.collected = collected
         return True
 

@@ -289,7 +289,7 @@ class Step(SharedBatches):
                 if not self._loop.ranks.is_pass_void:
                     yield from self._compute_batches_of_others()
                     if self._round_hooks and self._round_hooks.needs_stand_in:
-                        yield from self._compute_stand_in()
+                        yield from self._compute_dummy_batch()
                     yield from self._compute_own_batches(sums)
                 if self._round_hooks and not self._loop.ranks.is_pass_void:
                     yield from self._round_hooks.remaining()
@@ -382,12 +382,12 @@ class Step(SharedBatches):
         A rank's own batches then add up as floats, as with DDP, and only the sum over ranks is exact.
         """
         ranks = self._loop.ranks
-        of_rank = self._pass.rank_gradients
-        of_rank.put_back()
+        rank_gradients = self._pass.rank_gradients
+        rank_gradients.put_back()
         if self._round_hooks:
             self._round_hooks.add_gradients()
         if ranks.whole and number + ranks.whole < len(self.batches):
-            of_rank.set_aside()
+            rank_gradients.set_aside()
             return
         self._pass.add_to_sums(sums, self._weight_of_gradients(), is_last=is_last)
 
@@ -426,10 +426,10 @@ class Step(SharedBatches):
             batch = self._load(number)
             watcher = log.recording() if log else self._guard_of_first_batch()
             loop.script.snapshot_before_batch(is_first_batch=not self._pass.has_handed_out)
-            yield from self._compute_in_vain(number, batch, is_compared=True, watcher=watcher)
+            yield from self._compute_and_discard(number, batch, is_compared=True, watcher=watcher)
             del loop.checks.rechecks.pending[0]
 
-    def _compute_stand_in(self) -> Iterator[Any]:
+    def _compute_dummy_batch(self) -> Iterator[Any]:
         """Yield the step's first batch as a dummy, for framework hooks that need one, and discard its gradients.
 
         Its changes to the script's variables stay only if this worker has no other batch.
@@ -438,9 +438,11 @@ class Step(SharedBatches):
         batch = copy.deepcopy(self._any_loaded(0))
         if loop.assignment.first_left is not None:
             loop.script.snapshot_before_batch()
-        yield from self._compute_in_vain(0, batch, is_compared=False)
+        yield from self._compute_and_discard(0, batch, is_compared=False)
 
-    def _compute_in_vain(self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None) -> Iterator[Any]:
+    def _compute_and_discard(
+        self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None
+    ) -> Iterator[Any]:
         """Yield another worker's batch, and discard its gradients and what it does to buffers and noted variables."""
         loop = self._loop
         loop.assignment.repeat(number)
@@ -516,13 +518,13 @@ class Step(SharedBatches):
         `watcher` is a context that sees the batch's operations, if any.
         """
         loop = self._loop
-        drawn_as = min(number, len(self.batches) - 1)  # a filler gets the random numbers of the last batch
-        loop.seed_generators(self.number, self.passes, drawn_as)
+        seed_index = min(number, len(self.batches) - 1)  # a filler gets the random numbers of the last batch
+        loop.seed_generators(self.number, self.passes, seed_index)
         loop.member.liveness.note_batch_shape(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
         self._pass.has_handed_out = True
         with (
-            loop.member.part(StepPart.FORWARD, micro_batch=drawn_as),
-            loop.generators.seeded(loop.cursor.seed, self.number, self.passes, drawn_as),
+            loop.member.part(StepPart.FORWARD, micro_batch=seed_index),
+            loop.generators.seeded(loop.cursor.seed, self.number, self.passes, seed_index),
             loop.once.computing(self.number, self.passes, number, batch),
             loop.opening(number),
             loop.collectives.computing(number, is_own=loop.assignment.is_own),
