@@ -30,9 +30,9 @@ class Neighbours(NamedTuple):
         return [_decoded(row) if isinstance(row := rows[peer], str) else large_notes[peer] for peer in self.senders]
 
     def exchange_large_notes(self, group: Group, own_note: bytes, rows: Sequence[Row]) -> dict[int, bytes]:
-        """Exchange the notes that were too large for the rows, and return those received, by sender.
+        """Exchange with the neighbours the variable snapshots (notes) that were too large for the all-gathered `rows`.
 
-        Collective; raises PeerLost.
+        Returns the received ones, by sender. Collective; raises PeerLost.
         """
         if all(type(row) is str for row in rows):
             return {}
@@ -49,8 +49,8 @@ def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
     from elaswave.state.zero import snapshot_ring  # a loop of the script's own needs nothing of that package
 
     holders = snapshot_ring.holders(workers.domains_of(workers.ids), max(1, copies))
-    own = workers.group.rank
-    return Neighbours(holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer])
+    own_rank = workers.group.rank
+    return Neighbours(holders[own_rank], [peer for peer, of_peer in enumerate(holders) if own_rank in of_peer])
 
 
 def row_for(note: bytes, num_workers: int) -> Row:

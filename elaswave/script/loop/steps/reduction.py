@@ -62,10 +62,10 @@ class Reduction:
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
         self._pass.release_gradients(sums)
-        of_batches: BatchTotals = summaries["batches"]
-        of_batches.check(len(self._step.batches))
+        totals: BatchTotals = summaries["batches"]
+        totals.check(len(self._step.batches))
         is_audited = loop.checks.rechecks.audits_sums(rechecks)
-        divisor = (of_batches.weight or 1.0) / self._pass.summed_rounds
+        divisor = (totals.weight or 1.0) / self._pass.summed_rounds
         sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
         if self._is_overruled(sums, loop.checks.rechecks.review_sums(sum_digests)):
             return False
@@ -91,7 +91,7 @@ class Reduction:
         sums.rescale(largest)
         loop.buffers.commit(statistics, len(self._step.batches) * loop.assignment.pieces, of_first_batch)
         loop.checks.rechecks.note_agreed(rechecks)
-        of_batches.store_in(self._step)
+        totals.store_in(self._step)
         self._step.collected = collected
         return True
 
@@ -170,10 +170,11 @@ class Reduction:
     def _must_recompute(
         self, sums: Sums, reports: Sequence[Report], rechecks: Sequence[Report], largest: Sequence[float]
     ) -> bool:
-        """Return whether the pass must start over, after mending the cause.
+        """Return whether the step's gradients must be computed or summed again, after correcting the cause.
 
-        It must if results or buffers differed, a collective's guess was wrong, scales did not fit, or the script
-        changed gradients unseen.
+        They must if the workers' results or buffers differed, a collective's guessed result was wrong, the fixed-point
+        scales did not fit, or the script changed gradients after their reduction began. It must if results or buffers
+        differed, a collective's guess was wrong, scales did not fit, or the script changed gradients unseen.
         """
         loop = self._loop
         states_of_workers = [report["state"] for report in reports]
@@ -211,9 +212,9 @@ class Reduction:
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
-        """Enforce a ruling of the checks for wrong results and begin the pass anew; return False if there is none.
+        """Act on a decision (ruling) of the checks for data corruption, and restart the step's batches.
 
-        If a member fails before all know the ruling, the others come to it again, or to another one.
+        Returns False if there is no such decision. If a worker fails before all know it, the others decide again.
         """
         if ruling is None:
             return False
@@ -258,7 +259,7 @@ class Reduction:
 
 
 def _side_reports(loop: "Loop") -> list[SideReport]:
-    """Return the reports that other parts of the loop add to the exchange at the end of a pass."""
+    """Return what other components, such as trackers and checkpoints, piggyback on each step's status all-gather."""
     side_reports = [
         SideReport(lambda: loop.reports.trackers.report() if loop.is_main else None, loop.reports.trackers.learn),
         SideReport(
