@@ -291,13 +291,17 @@ class Elastic(_AnyTrainer):
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """Choose the loader whose batches the job shares out, and let the Trainer count its steps and epochs."""
-        own = self.__loader = self.__computation.loader(dataloader)
-        shared = loader_for_job(own, self.__hook, self.__group_size) if self.__loads_by_rank else checked_whole_of(own)
-        self.__data = EpochData(shared, self.__workers, self.__group_size, loads_by_rank=self.__loads_by_rank)
+        rank_loader = self.__loader = self.__computation.loader(dataloader)
+        job_loader = (
+            loader_for_job(rank_loader, self.__hook, self.__group_size)
+            if self.__loads_by_rank
+            else checked_whole_of(rank_loader)
+        )
+        self.__data = EpochData(job_loader, self.__workers, self.__group_size, loads_by_rank=self.__loads_by_rank)
         if self.__computation.micro_steps > 1:
             args = copy.copy(args)
             args.gradient_accumulation_steps //= self.__computation.micro_steps
-        return super().set_initial_training_values(args, self.__data.as_counted(own))
+        return super().set_initial_training_values(args, self.__data.as_counted(rank_loader))
 
     def get_total_train_batch_size(self, args: Any) -> int:
         """Return the number of samples in a step, over all workers.
@@ -374,11 +378,11 @@ class Elastic(_AnyTrainer):
         from elaswave.integrations.trainer.sharded_models import shard_models
 
         check_agreement(self.__sharding, self.args, self.__workers, max_steps)
-        others = shard_models(self, self.__job, self.__sharding, max_steps)
+        other_models = shard_models(self, self.__job, self.__sharding, max_steps)
         if self.__fsdp is not None:
             self.__fsdp.plugin.note_sharded(self.model)
         self.__sharded_files = ShardedFiles(self, self.__job, self.__sharding)
-        return others
+        return other_models
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
         """Return what `_init_training_state` has already prepared, before it entered the job."""

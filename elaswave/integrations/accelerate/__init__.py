@@ -259,8 +259,8 @@ class Accelerator(accelerate.Accelerator):
     def __loops_over(self, loader: Any, *, is_dispatched: bool) -> Loader:
         """Return the `Loader` that runs the training and evaluation loops over one of the script's loaders."""
         training = self.__training
-        is_cut = self.parallelism_config is not None and self.parallelism_config.cp_enabled
-        to_device = partial(_copy_to_device if is_cut else send_to_device, device=self.device)
+        is_context_parallel = self.parallelism_config is not None and self.parallelism_config.cp_enabled
+        to_device = partial(_copy_to_device if is_context_parallel else send_to_device, device=self.device)
         share_of = partial(DispatchedShare if is_dispatched else RankShare, self.dataloader_config)
         if not self.split_batches or training.data_ranks == 1:
             return Loader(training, loader, to_device, share_of)

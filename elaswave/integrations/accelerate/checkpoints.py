@@ -71,7 +71,7 @@ def writing(
     """
     is_numbered = project.automatic_checkpoint_naming
     is_begun = is_repeated or updates.is_unfinished(final) or (has_hooks and not any(final.glob(f"{RNG_STATE_NAME}_*")))
-    surplus = _surplus(project, but_for=final if is_begun else None) if is_numbered else []
+    surplus = _beyond_total_limit(project, but_for=final if is_begun else None) if is_numbered else []
     if is_numbered and not is_begun and final.exists() and final not in surplus:
         raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")
     with assigned(project, automatic_checkpoint_naming=False):  # so that Accelerate writes to the given folder
@@ -127,7 +127,7 @@ def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:
     return [parent for parent in parents if parent is not None]
 
 
-def _surplus(project: ProjectConfiguration, but_for: Path | None) -> list[Path]:
+def _beyond_total_limit(project: ProjectConfiguration, but_for: Path | None) -> list[Path]:
     """Return the oldest checkpoints that `total_limit` removes to make room for one more."""
     if project.total_limit is None:
         return []

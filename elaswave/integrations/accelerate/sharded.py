@@ -203,7 +203,7 @@ class ShardedModels:
         if self.deepspeed is not None and any(isinstance(given, nn.Module) for given in objects):
             self.sharding = read_again(self.deepspeed, self.sharding)
             fill_sizes(self.deepspeed, objects, launched.initial_workers(), splits_batches=self._splits_batches)
-        real = {id(dummy): self._optimizer_for(dummy) for dummy in objects if isinstance(dummy, DummyOptim)}
+        real_by_dummy_id = {id(dummy): self._optimizer_for(dummy) for dummy in objects if isinstance(dummy, DummyOptim)}
         optimizers = [given for given in objects if isinstance(given, Optimizer)]
         if self.sharding.optimizer is not None and optimizers:
             raise ConfigError("deepspeed.optimizer", "given", "excludes an optimizer of the script; use a DummyOptim")
@@ -211,7 +211,7 @@ class ShardedModels:
             raise ConfigError(
                 "deepspeed.scheduler", "given", "excludes a scheduler of the script; use a DummyScheduler"
             )
-        optimizers += real.values()
+        optimizers += real_by_dummy_id.values()
         for model in (given for given in objects if isinstance(given, nn.Module)):
             sharding = tensor_parallel.sharding_for(model, self.sharding) or self.sharding
             shard_model(model, sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
@@ -224,12 +224,16 @@ class ShardedModels:
                 self._gathers[model] = JointTask("get_state_dict", partial(_unsharded_weights, model))
         use_masters(optimizers)
         tell_of_own_steps(optimizers)
-        for owner in (given for given in (*objects, *real.values()) if isinstance(given, nn.Module | Optimizer)):
+        for owner in (
+            given for given in (*objects, *real_by_dummy_id.values()) if isinstance(given, nn.Module | Optimizer)
+        ):
             accept_whole_state(owner)
         for dummy in (given for given in objects if isinstance(given, DummyScheduler)):
-            self._schedules.append(self._scheduler_for(dummy, real.get(id(dummy.optimizer), dummy.optimizer)))
-            real[id(dummy)] = self._schedules[-1]
-        return [real.get(id(given), given) for given in objects]
+            self._schedules.append(
+                self._scheduler_for(dummy, real_by_dummy_id.get(id(dummy.optimizer), dummy.optimizer))
+            )
+            real_by_dummy_id[id(dummy)] = self._schedules[-1]
+        return [real_by_dummy_id.get(id(given), given) for given in objects]
 
     def _optimizer_for(self, dummy: DummyOptim) -> Any:
         """Build the optimizer that the DeepSpeed config names, with the `DummyOptim`'s values in place of "auto"."""
@@ -289,7 +293,7 @@ class ShardedModels:
                 save_by_shard(folder / name, model, owners)
             else:
                 (owner,) = owners.values()
-                path = folder / _name_of_whole(name)
+                path = folder / _unsharded_file_name(name)
                 with showing_masters(models):
                     state = owner.state_dict()
                 write_on_main(self._job, state, partial(_save_file, path))
@@ -303,7 +307,7 @@ class ShardedModels:
             if (folder / name).is_dir():
                 with showing_masters(models, are_written=True):
                     load_by_shard(folder / name, model, owners)
-            elif (path := folder / _name_of_whole(name)).is_file():
+            elif (path := folder / _unsharded_file_name(name)).is_file():
                 (owner,) = owners.values()
                 owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
             else:
@@ -325,9 +329,11 @@ class ShardedModels:
 def _unsharded_weights(model: nn.Module) -> dict[str, Any]:
     """Gather a model's unsharded weights on the host. Tied weights become one tensor, which is saved once."""
     weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
-    wholes = dict[nn.Parameter, Any]()
+    full_tensors = dict[nn.Parameter, Any]()
     named = model.named_parameters(remove_duplicate=False)
-    return weights | {name: wholes.setdefault(parameter, weights[name]) for name, parameter in named if name in weights}
+    return weights | {
+        name: full_tensors.setdefault(parameter, weights[name]) for name, parameter in named if name in weights
+    }
 
 
 def _copied_weights(model: nn.Module) -> dict[str, Any]:
@@ -354,7 +360,7 @@ def _files_of(
         yield f"{OPTIMIZER_NAME}_{number}", owner, {"optimizer": prepared.optimizer}
 
 
-def _name_of_whole(name: str) -> str:
+def _unsharded_file_name(name: str) -> str:
     """Return the name of the file for an unsharded state; the first model or optimizer has no number."""
     return f"{name.removesuffix('_0')}.bin"
 

@@ -53,8 +53,8 @@ def resumes_elastic_run(config: Any) -> bool:
         return False
     folder = config.get("checkpoint.checkpoint_dir") or CheckpointingConfig.checkpoint_dir
     wanted = config.get("checkpoint.restore_from")
-    found = resolve_restore_from_to_checkpoint_dir(folder, wanted) if wanted else find_latest_checkpoint(folder)
-    return bool(found and stored_position(found))
+    checkpoint = resolve_restore_from_to_checkpoint_dir(folder, wanted) if wanted else find_latest_checkpoint(folder)
+    return bool(checkpoint and stored_position(checkpoint))
 
 
 @torch.no_grad()
@@ -64,8 +64,8 @@ def _take_adapter(model: torch.nn.Module, unsharded_weights: dict[str, torch.Ten
     torch can't distribute experts among groups that don't divide them.
     """
     for name, parameter in model.named_parameters():
-        if (whole := unsharded_weights.get(canonical_parameter_fqn(name))) is not None:
-            parameter.copy_(whole)
+        if (full_tensor := unsharded_weights.get(canonical_parameter_fqn(name))) is not None:
+            parameter.copy_(full_tensor)
 
 
 class Checkpoints:

@@ -86,9 +86,11 @@ class ExpertParallelism:
         """
         with ExitStack() as hooks:
             for module in self._experts:
-                whole = WholeExperts(self.group_mesh, gathers=is_saved)
-                hooks.enter_context(module.register_state_dict_post_hook(lambda *given, at=whole: at.show(*given)))
-                hooks.enter_context(module.register_load_state_dict_pre_hook(whole.take))
+                expert_hooks = WholeExperts(self.group_mesh, gathers=is_saved)
+                hooks.enter_context(
+                    module.register_state_dict_post_hook(lambda *given, at=expert_hooks: at.show(*given))
+                )
+                hooks.enter_context(module.register_load_state_dict_pre_hook(expert_hooks.take))
             yield
 
 
@@ -115,11 +117,11 @@ class WholeExperts:
     def take(self, module: Any, state: dict[str, Any], prefix: str, *_: Any) -> None:
         """Copy this worker's local shards out of the experts in a `state_dict` that is being loaded."""
         for name, weights in module.named_parameters():
-            whole = state.get(prefix + name, self._shown.pop(name, None))
-            if whole is not None:
-                rows = weights.to_local()
+            all_experts = state.get(prefix + name, self._shown.pop(name, None))
+            if all_experts is not None:
+                local_shard = weights.to_local()
                 first = self._first_row(weights)
-                rows.copy_(whole.to_local()[first : first + len(rows)])
+                local_shard.copy_(all_experts.to_local()[first : first + len(local_shard)])
                 state[prefix + name] = weights
 
     def _whole(self, weights: DTensor) -> torch.Tensor:
@@ -127,16 +129,16 @@ class WholeExperts:
 
         Without `gathers`, only the rows of its local shard are filled.
         """
-        rows = weights.to_local().detach()
+        local_shard = weights.to_local().detach()
         group = weights.device_mesh.get_group(SHARDS)
         if group.size() == 1:
-            return rows
+            return local_shard
         width = self._width(weights)
-        padded = rows.new_zeros(width * group.size(), *rows.shape[1:])
-        own = padded.narrow(0, self._first_row(weights), width)
-        own[: len(rows)] = rows
+        padded = local_shard.new_zeros(width * group.size(), *local_shard.shape[1:])
+        local_slice = padded.narrow(0, self._first_row(weights), width)
+        local_slice[: len(local_shard)] = local_shard
         if self._gathers:
-            dist.all_gather([*padded.split(width)], own.clone(), group)
+            dist.all_gather([*padded.split(width)], local_slice.clone(), group)
         return padded[: len(weights) // self._group_mesh.size()]
 
     def _width(self, weights: DTensor) -> int:

@@ -88,7 +88,7 @@ check_releases(AUTOMODEL_INTERNALS)
 AUTOMODEL_RECIPE.check()
 
 
-def _draw_adapters(model: nn.Module, method: str) -> None:
+def _init_adapters_reseeded(model: nn.Module, method: str) -> None:
     """Initialize the adapters from a freshly seeded generator.
 
     Some models have drawn for their shards before, so the generator's state depends on the workers.
@@ -98,7 +98,7 @@ def _draw_adapters(model: nn.Module, method: str) -> None:
 
 
 SAME_MODEL_EVERYWHERE = {
-    "components.checkpoint.checkpointing._init_peft_adapters": _draw_adapters,
+    "components.checkpoint.checkpointing._init_peft_adapters": _init_adapters_reseeded,
     "components.training.rng.init_all_rng": lambda seed, ranked=False: init_all_rng(seed),
     "_transformers.infrastructure.broadcast_tp_replicas": lambda *_: 0,
     # A single worker would draw other random numbers, and not shard.

@@ -128,8 +128,8 @@ def _wrap_operations(world: World) -> None:
 
     def gather(tensor: Any) -> Any:
         call = FrameworkCall("accelerator.gather", takes_uneven_parts=True)
-        gather_one = partial(run_collective, world, call, plain_gather)
-        return operations.recursively_apply(gather_one, tensor, error_on_other_type=world.size > 1)
+        gather_tensor = partial(run_collective, world, call, plain_gather)
+        return operations.recursively_apply(gather_tensor, tensor, error_on_other_type=world.size > 1)
 
     def gather_object(object: Any) -> Any:
         return run_collective(world, FrameworkCall("gather_object"), plain_gather_object, object)

@@ -121,8 +121,10 @@ class Collectives:
             is_following = (loop := self._world.loop) is not None and loop.is_catching_up
             return [value if source == rank and not is_following else values.get(source, value)]
         if values:
-            is_true = all(other in values for other in range(self._world.size))
-            self._review(call, () if self.has_all_batches and not is_true else [*values.values()], is_true=is_true)
+            has_all_values = all(other in values for other in range(self._world.size))
+            self._review(
+                call, () if self.has_all_batches and not has_all_values else [*values.values()], is_true=has_all_values
+            )
         if self.has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
             self._role.tell(HAS_ALL.format(call=call))
             return [value]
@@ -164,9 +166,9 @@ class Collectives:
                 return values
             if is_of_script and not loop.script.will_put_back:
                 self._role.tell(BETWEEN_BATCHES.format(call=call))
-        other = tree_map(_detached, value)
+        detached = tree_map(_detached, value)
         own_rank = self._world.rank
-        return [value if rank == own_rank else other for rank in range(self._world.size)]
+        return [value if rank == own_rank else detached for rank in range(self._world.size)]
 
     def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
         """Check that a collective's result with a missing rank doesn't control the training, as by an early stop.
@@ -211,19 +213,21 @@ class Collectives:
         Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
         """
         ranks = range(self._world.size)
-        present = [values[rank] for rank in sorted(values)]
+        present_values = [values[rank] for rank in sorted(values)]
         knew_rank = self.knows_rank
         self.knows_rank = False
         missing = [str(rank) for rank in ranks if rank not in values]
         loop = self._world.loop
-        is_following = self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
-        if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
+        is_catching_up = (
+            self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
+        )
+        if missing and not is_catching_up and not (len(present_values) > 1 and exchange.are_equal(present_values)):
             lacking = f"rank {', '.join(missing)}"
             if knew_rank and loop is None:
                 reason = f"lacks {lacking}, and the script may have divided its work by rank"
                 raise NotElastic("a collective", call, reason, "run that part again with all workers")
             self._role.tell(FILLED.format(call=call, ranks=lacking))
-        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
+        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present_values, rank)) for rank in ranks]
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

@@ -38,7 +38,7 @@ def rank_for_part(world: World, evaluations: ScriptEvaluations, name: str) -> in
         return evaluations.begin_early_share()
     if _is_part_repeated(world):
         return world.rank
-    if not (this_worker.is_unedited and _have_all_come(world, name)):
+    if not (this_worker.is_unedited and _meet_and_check_ranks(world, name)):
         return None
     _begin_parts(world, name)
     return world.rank
@@ -121,7 +121,7 @@ def _is_part_repeated(world: World) -> bool:
     return True
 
 
-def _have_all_come(world: World, name: str) -> bool:
+def _meet_and_check_ranks(world: World, name: str) -> bool:
     """Meet the other workers, and return whether each rank has exactly one."""
     if world.place is Place.BATCH:
         return world.barriers.meet_in_batch()

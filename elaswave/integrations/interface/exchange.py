@@ -217,7 +217,7 @@ def in_training(
         if combine is None or len(workers.ids) != loop.status.kind.world_size:
             return ranks.gather_by_rank(activity, rank(), value)
         gather = partial(ranks.gather_by_rank, f"{activity}[{value.numel()}]", rank())
-        combined = in_slices(value, lambda own: combine([part for _, part in gather(own)]))
+        combined = in_slices(value, lambda local_slice: combine([part for _, part in gather(local_slice)]))
         return [[COMBINED, combined], *([other, None] for other in range(len(workers.ids)))]
 
     try:
@@ -464,9 +464,9 @@ class AfterTraining:
 def _gather_after(membership: InterimMembership, call: str, text: str) -> list[Any]:
     """Gather each worker's `text`, which encodes its call, rank and value; return the pairs of rank and value."""
     texts = main_tasks.meetings(membership).gather(call, text.encode())
-    rows = [states.from_text(other.decode(), _device()) for other in texts]
-    _check_same_kind(call, (other for other, _, _ in rows))
-    return [[rank, value] for _, rank, value in rows]
+    contributions = [states.from_text(other.decode(), _device()) for other in texts]
+    _check_same_kind(call, (other for other, _, _ in contributions))
+    return [[rank, value] for _, rank, value in contributions]
 
 
 def restart_after_training(membership: InterimMembership, call: str) -> None:

@@ -147,14 +147,14 @@ def is_launcher_hidden() -> bool:
 def launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
     is_shown = is_launcher_hidden() or arrival.is_size_declared
-    shown = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
+    script_variables = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
     os.environ.update(hidden_variables)
     try:
         yield
     finally:
         for name in hidden_variables:
             os.environ.pop(name, None)
-        os.environ.update(shown)
+        os.environ.update(script_variables)
 
 
 def check_launcher() -> None:
@@ -431,12 +431,12 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
         with _one_loader_at_a_time(everywhere=not local):
             yield
         return
-    with ExitStack() as turn:
+    with ExitStack() as contexts:
         if world.loop is not None or world.interim_membership is not None:
             is_first = world.rank % (local_ranks.node_size if local else world.size) == 0
-            turn.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
+            contexts.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
         if not world.has_real_ranks:  # no replacement would finish the block of a first worker that fails
-            turn.enter_context(prepare_once(everywhere=not local))
+            contexts.enter_context(prepare_once(everywhere=not local))
         yield
 
 

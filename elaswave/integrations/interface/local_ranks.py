@@ -36,7 +36,7 @@ class LocalRanks:
             is_first = hidden_variables.get("LOCAL_RANK") == "0" and not arrival.is_spare()
             return is_first and hidden_variables.get("GROUP_RANK", "0") != "0"
         view, own_id, main_id = view_and_ids
-        node_id = (own := view.member(own_id)) and own.node_id
+        node_id = (own_member := view.member(own_id)) and own_member.node_id
         worker_ids = [member.worker_id for member in view.members if member.node_id == node_id]
         return worker_ids[:1] == [own_id] and main_id not in worker_ids
 

@@ -39,8 +39,8 @@ def gather_in_batch(loop: Loop, call: str, value: Any, size: int, combine: Combi
         return loop.collectives.gather(call, value, size, combine)
     engine: Any = loop.engine
     engine.collectives.launch_posted()
-    own = engine.collectives.communicate(
+    own_group_values = engine.collectives.communicate(
         lambda: states.all_gather(engine.collectives.group_along("partners"), value, loop.member.device)
     )
-    by_group = loop.collectives.gather(call, own or [value] * partners, size // partners)
-    return by_group and [part for of_group in by_group for part in of_group]
+    by_group = loop.collectives.gather(call, own_group_values or [value] * partners, size // partners)
+    return by_group and [part for group_values in by_group for part in group_values]

@@ -41,22 +41,26 @@ class PeerUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str, /) -> Any:
         if (module, name) == ("torch.storage", "_load_from_bytes"):
             return _load_storage
-        found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-        if found is None or not (name in PLAIN.get(module, ()) or _is_allowed(found)):
+        definition = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+        if definition is None or not (name in PLAIN.get(module, ()) or _is_allowed(definition)):
             raise NotElastic("an object", f"{module}.{name}", *REFUSAL)
-        return found
+        return definition
 
 
 def _load_storage(data: bytes) -> Any:
     return torch.load(io.BytesIO(data), weights_only=True)
 
 
-def _is_allowed(found: Any) -> bool:
+def _is_allowed(definition: Any) -> bool:
     """Return whether a global may be unpickled: a dtype, safe global, error, path or torch checkpoint record."""
-    if isinstance(found, torch.dtype) or any(found is safe for safe in torch.serialization.get_safe_globals()):
+    if isinstance(definition, torch.dtype) or any(
+        definition is safe for safe in torch.serialization.get_safe_globals()
+    ):
         return True
-    if not isinstance(found, type):
+    if not isinstance(definition, type):
         return False
-    is_record = dataclasses.is_dataclass(found) or issubclass(found, Enum | tuple)
-    is_of_torch = found.__module__.startswith(("torch.distributed.checkpoint.", "torch.distributed._state_dict_utils"))
-    return (is_record and is_of_torch) or issubclass(found, BaseException | PurePosixPath)
+    is_record = dataclasses.is_dataclass(definition) or issubclass(definition, Enum | tuple)
+    is_of_torch = definition.__module__.startswith(
+        ("torch.distributed.checkpoint.", "torch.distributed._state_dict_utils")
+    )
+    return (is_record and is_of_torch) or issubclass(definition, BaseException | PurePosixPath)

@@ -270,14 +270,14 @@ class RankGroup(_AnyGroup):
         if not self._world.subgroups.exist:
             return [value]
         self._world.subgroups.check()
-        of_all = self._world.collectives.gather(f"{name}(group)", [ranks, value])
-        if len(of_all) < self._world.job_size:
+        values_by_rank = self._world.collectives.gather(f"{name}(group)", [ranks, value])
+        if len(values_by_rank) < self._world.job_size:
             raise NotElastic("a collective", name, *AFTER_EVALUATION)
         if self._world.place is Place.BATCH and self._world.rank not in ranks:
             raise NotElastic("a collective", name, *OF_OTHER_RANK)
-        if not all(type(of_all[rank]) is list and of_all[rank][0] == ranks for rank in ranks):
+        if not all(type(values_by_rank[rank]) is list and values_by_rank[rank][0] == ranks for rank in ranks):
             raise NotElastic("a collective", name, *NOT_TOGETHER)
-        return [of_all[rank][1] for rank in ranks]
+        return [values_by_rank[rank][1] for rank in ranks]
 
     def _of_root(self, operation: str, value: Any, root: int) -> Any:
         """Broadcast a value from the member `root`, and return it."""
@@ -296,8 +296,8 @@ class RankGroup(_AnyGroup):
         """Combine the tensors of all ranks slice by slice, so that the memory doesn't grow with their number."""
         name = f"{self._begin(operation)}[{tensor.numel()}]"  # so that calls with other sizes don't match
 
-        def of_all(own: torch.Tensor) -> torch.Tensor:
-            parts = self._world.collectives.collect(name, own, source=None, combine=combine)
+        def of_all(local_slice: torch.Tensor) -> torch.Tensor:
+            parts = self._world.collectives.collect(name, local_slice, source=None, combine=combine)
             return parts[0] if len(parts) == 1 else combine(parts)
 
         return in_slices(tensor, of_all)
@@ -371,21 +371,21 @@ class RankGroup(_AnyGroup):
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> dist.Work:
         # In a guess or a replay, this rank's own parts stand in for the root's.
-        own = inputs[0] if inputs else [torch.zeros_like(outputs[0])] * self.size()
-        parts = self._of_root("scatter", _detached(own), opts.rootRank)
+        local_parts = inputs[0] if inputs else [torch.zeros_like(outputs[0])] * self.size()
+        parts = self._of_root("scatter", _detached(local_parts), opts.rootRank)
         return _filled(outputs, [self._for_this_rank(outputs[0], parts)])
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> dist.Work:
-        of_all = self._of_all("reduce_scatter", _detached(inputs[0]))
-        parts = [self._for_this_rank(outputs[0], of_rank) for of_rank in of_all]
+        inputs_by_rank = self._of_all("reduce_scatter", _detached(inputs[0]))
+        parts = [self._for_this_rank(outputs[0], rank_inputs) for rank_inputs in inputs_by_rank]
         return _filled(outputs, [_reduced("reduce_scatter", parts, opts)])
 
     def reduce_scatter_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
         return self.reduce_scatter([output], [input.reshape(self.size(), *output.shape).unbind()], opts)
 
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
-        of_all = self._of_all("all_to_all", _detached(inputs))
-        return _filled(outputs, [self._for_this_rank(*pair) for pair in zip(outputs, of_all, strict=True)])
+        inputs_by_rank = self._of_all("all_to_all", _detached(inputs))
+        return _filled(outputs, [self._for_this_rank(*pair) for pair in zip(outputs, inputs_by_rank, strict=True)])
 
     def all_to_all_single(self, output: Any, input: Any, out_sizes: Any, in_sizes: Any, opts: Any = None) -> dist.Work:
         size = self.size()
@@ -459,8 +459,10 @@ class RankGroup(_AnyGroup):
         *_: Any,
         **options: Any,
     ) -> None:
-        own = copy_of(self._checked([*(scatter_object_input_list or [None] * self.size())]))
-        scatter_object_output_list[0] = self._of_root("scatter_object_list", own, self._root(src, options))[self.rank()]
+        local_objects = copy_of(self._checked([*(scatter_object_input_list or [None] * self.size())]))
+        scatter_object_output_list[0] = self._of_root("scatter_object_list", local_objects, self._root(src, options))[
+            self.rank()
+        ]
 
     def _checked(self, value: Any) -> Any:
         """Return an object that is to be sent; raise NotElastic if a part of it would arrive with another class."""

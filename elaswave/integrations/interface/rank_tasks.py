@@ -93,8 +93,8 @@ class RankTasks:
         """At the start of a batch, warn of tasks whose worker has failed, unless a task began in this very step."""
         if loop.member.step != self._open_in_step:
             view = loop.member.client.newest_view
-            teller_id = next(filter(view.member, self._witness_ids or loop.workers.ids), None)
-            self._review(view, tells=teller_id == loop.workers.own_id)
+            reporter_id = next(filter(view.member, self._witness_ids or loop.workers.ids), None)
+            self._review(view, tells=reporter_id == loop.workers.own_id)
 
     def review_at_exit(self, membership: InterimMembership) -> None:
         """At the script's end, wait for the other workers, and warn of tasks whose worker has failed."""

@@ -43,8 +43,8 @@ def reduced(name: str, parts: Sequence[torch.Tensor], reduction: str) -> torch.T
 def in_slices(tensor: torch.Tensor, combine: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
     """Return what `combine` makes of each slice of a tensor, so that only a slice of every rank is held at a time."""
     result = tensor.detach().clone(memory_format=torch.contiguous_format)
-    for own in result.view(-1).split(SLICE_ELEMENTS):
-        own.copy_(combine(own))
+    for tensor_slice in result.view(-1).split(SLICE_ELEMENTS):
+        tensor_slice.copy_(combine(tensor_slice))
     return result
 
 

@@ -41,11 +41,11 @@ def on_own_gpu(device_map: Any) -> Any:
     index = gpu_claim.index or 0
     if device_map in SPREADING_MAPS:
         return {"": index} if len(gpu_claim.seen) > 1 else device_map
-    places = device_map if isinstance(device_map, dict) else {"": device_map}
-    named = {place for place in places.values() if isinstance(place, int) or str(place).startswith("cuda")}
-    if len(named) != 1:
+    devices = device_map if isinstance(device_map, dict) else {"": device_map}
+    named_gpus = {device for device in devices.values() if isinstance(device, int) or str(device).startswith("cuda")}
+    if len(named_gpus) != 1:
         return device_map
-    return {name: index if place in named else place for name, place in places.items()}
+    return {name: index if device in named_gpus else device for name, device in devices.items()}
 
 
 def _hide_by_index() -> int | None:

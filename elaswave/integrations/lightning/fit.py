@@ -89,10 +89,10 @@ class Fit:
         ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
         position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
         accumulation = saved.get("accumulate", self._trainer.accumulate_grad_batches)
-        kept = saved.get(step_size.KEY)
+        saved_step_size = saved.get(step_size.KEY)
         size = self._strategy.step_size
         workers = self._strategy.workers
-        size.resume(position, kept, workers=workers, accumulation=accumulation, workers_now=workers)
+        size.resume(position, saved_step_size, workers=workers, accumulation=accumulation, workers_now=workers)
         if size.accumulation != self._trainer.accumulate_grad_batches:
             self._until_teardown.enter_context(shadowed(self._trainer, accumulate_grad_batches=size.accumulation))
 
@@ -147,7 +147,9 @@ class Fit:
         ):
             self._until_teardown.enter_context(shadowed(trainer, num_sanity_val_steps=0))
         elif is_ahead and checks and self._loader is not None:
-            self._before_fit_loop(partial(self._tell_of_order, Undo({"data": self._loader.loader.dataset}, set())))
+            self._before_fit_loop(
+                partial(self._warn_of_early_loader, Undo({"data": self._loader.loader.dataset}, set()))
+            )
 
     def _can_follow_sanity_check(self) -> bool:
         """Return whether the job can begin behind the sanity check. A resumed run keeps the order of its journal."""
@@ -167,7 +169,7 @@ class Fit:
 
         self._until_teardown.enter_context(shadowed(fit, run=partial(run, fit.run)))
 
-    def _tell_of_order(self, data_before: Undo) -> None:
+    def _warn_of_early_loader(self, data_before: Undo) -> None:
         """Warn if the training data may lack what the sanity check has changed."""
         if self._trainer.fit_loop._data_source.is_module() or any(data_before.changed_parts()):
             launched.role.tell(AHEAD_OF_CHECK)

@@ -55,14 +55,14 @@ def share_log_folders(loggers: Sequence[Any], *, is_main: bool) -> None:
 
     With `is_main`, this worker stores its own for the others if none are stored yet.
     """
-    own_places = [
-        {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in places}
-        for places in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
+    own_locations = [
+        {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in attributes}
+        for attributes in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
     ]
-    first_places = launched.stored_value("loggers", own_places, may_store=is_main)
-    for logger, own_place, place in zip(loggers, own_places, first_places, strict=False):
-        if place != own_place and place.keys() == own_place.keys():
-            vars(logger).update(place)
+    first_locations = launched.stored_value("loggers", own_locations, may_store=is_main)
+    for logger, own_location, location in zip(loggers, own_locations, first_locations, strict=False):
+        if location != own_location and location.keys() == own_location.keys():
+            vars(logger).update(location)
             if isinstance(logger, CSVLogger | TensorBoardLogger):
                 logger._experiment = None
 
@@ -295,10 +295,10 @@ class StepLog:
                 continue
             value = logged.clone().squeeze() if logged.is_floating_point() else logged.float().squeeze()
             if (result := trainer._results.get(f"training_step.{name}")) is None or result.has_reset:
-                of_step = f"{name}_step" if options.get("on_epoch") else name
-                trainer.callback_metrics.update({name: value, of_step: value})
-                trainer.logged_metrics.update({} if options.get("logger") is False else {of_step: value})
-                trainer.progress_bar_metrics.update({of_step: value.item()} if options.get("prog_bar") else {})
+                step_metric_name = f"{name}_step" if options.get("on_epoch") else name
+                trainer.callback_metrics.update({name: value, step_metric_name: value})
+                trainer.logged_metrics.update({} if options.get("logger") is False else {step_metric_name: value})
+                trainer.progress_bar_metrics.update({step_metric_name: value.item()} if options.get("prog_bar") else {})
             elif not options.get("sync_dist"):
                 result._forward_cache = value
 

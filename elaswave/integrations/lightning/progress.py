@@ -105,11 +105,18 @@ class Progress:
         if self._is_sharded:
             del checkpoint["state_dict"]
         weights = {} if self._is_sharded else self._trainer.lightning_module.state_dict()
-        kept = {_memory_identity(weight): name for name, weight in weights.items() if torch.is_tensor(weight)}
+        names_by_memory = {
+            _memory_identity(weight): name for name, weight in weights.items() if torch.is_tensor(weight)
+        }
 
         def with_weight_reference(value: Any) -> Any:
-            is_kept = isinstance(value, torch.Tensor) and value.numel() and kept and _memory_identity(value) in kept
-            return {WEIGHT_REFERENCE: kept[_memory_identity(value)]} if is_kept else value
+            is_weight = (
+                isinstance(value, torch.Tensor)
+                and value.numel()
+                and names_by_memory
+                and _memory_identity(value) in names_by_memory
+            )
+            return {WEIGHT_REFERENCE: names_by_memory[_memory_identity(value)]} if is_weight else value
 
         parts = {
             name: tree_map(with_weight_reference, value)

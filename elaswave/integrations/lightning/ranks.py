@@ -108,18 +108,20 @@ def _logged_in_training(validation: Validation, job: Job) -> Logged:
     validation.meet_successor()
     # Later lines may need the script's variables, and the main worker's hooks need true values.
     with catching_up.unrecorded(job):
-        own = _compute(validation, Rounds(None)) if role.is_main() else validation.stand_in()
-    recorded = catching_up.evaluate_once(job, lambda: [*own], RECORDED_BYTES_MAX)
-    return Logged(*recorded) if recorded else own
+        local_logged = _compute(validation, Rounds(None)) if role.is_main() else validation.stand_in()
+    recorded = catching_up.evaluate_once(job, lambda: [*local_logged], RECORDED_BYTES_MAX)
+    return Logged(*recorded) if recorded else local_logged
 
 
 def _compute(validation: Validation, rounds: Rounds) -> Logged:
     """Run a validation for all ranks, adopt rank 0's buffers, and return what rank 0 has logged."""
     validation.rounds = rounds
     results = rounds.compute_next(validation)
-    own = validation.last_logged or validation.stand_in()  # later hooks need its variables, also without a rank
+    local_logged = (
+        validation.last_logged or validation.stand_in()
+    )  # later hooks need its variables, also without a rank
     if results is None:  # the step is abandoned, but its callbacks must find values
-        return own
+        return local_logged
     by_rank = [RankResult(*result) for result in results]
     _adopt_buffers(validation.module, by_rank[0].buffers)
     for write in validation.deferred:
@@ -132,11 +134,15 @@ def _adopt_buffers(module: torch.nn.Module, buffers: Mapping[str, torch.Tensor])
 
     The job has put back each worker's own buffers.
     """
-    present = dict(module.named_buffers())
+    local_buffers = dict(module.named_buffers())
     for name, value in buffers.items():
-        own = present.get(name)
-        if own is not None and (own.shape, own.dtype) == (value.shape, value.dtype) and not own.is_inference():
-            own.copy_(value)
+        buffer = local_buffers.get(name)
+        if (
+            buffer is not None
+            and (buffer.shape, buffer.dtype) == (value.shape, value.dtype)
+            and not buffer.is_inference()
+        ):
+            buffer.copy_(value)
         else:
             path, _, attribute = name.rpartition(".")
             setattr(module.get_submodule(path), attribute, value.clone())

@@ -140,14 +140,14 @@ def _read_model_parallel(strategy: Any) -> ShardingStrategy:
 
     By default, Lightning gives the devices of a node to tensor parallelism.
     """
-    partners = strategy._tensor_parallel_size
-    is_data_parallel = partners == 1 or (
-        partners == "auto" and strategy._data_parallel_size == launched.initial_workers()
+    tp_size = strategy._tensor_parallel_size
+    is_data_parallel = tp_size == 1 or (
+        tp_size == "auto" and strategy._data_parallel_size == launched.initial_workers()
     )
     if not is_data_parallel:
         reason = "is not elastic here"
         remedy = "write tensor_parallel_size=1, or a loop of your own, see docs/sharded.md"
-        raise NotElastic("ModelParallelStrategy.tensor_parallel_size", partners, reason, remedy)
+        raise NotElastic("ModelParallelStrategy.tensor_parallel_size", tp_size, reason, remedy)
     return ShardingStrategy(
         sharding=Sharding(sharded_checkpoints=strategy._save_distributed_checkpoint),
         is_by_script=True,

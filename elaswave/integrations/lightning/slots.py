@@ -194,12 +194,12 @@ class Slots:
         self._has_further_slot = False
         self._number_of_result = None
         transfer = _unchanged  # the script's hooks must not transform a batch twice
-        own = self._runtime.batch_of_own_rank(self.step) if self._has_batch_hooks else NO_BATCH
-        self._is_only_for_hooks = own is not NO_BATCH
+        own_rank_batch = self._runtime.batch_of_own_rank(self.step) if self._has_batch_hooks else NO_BATCH
+        self._is_only_for_hooks = own_rank_batch is not NO_BATCH
         if self._next_batch is NO_BATCH:
             batch = self._first_batch
         elif self._is_only_for_hooks:
-            batch = self._on_device(own, 0)
+            batch = self._on_device(own_rank_batch, 0)
         elif distance := self._index - self._epoch_loop.batch_progress.current.ready:
             batch = self._on_device(self._next_batch, distance)
         else:

@@ -276,14 +276,17 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
     trainer = loop.trainer
     module = trainer.lightning_module
     callbacks = [vars(callback) for callback in trainer.callbacks if not is_of_lightning(type(callback))]
-    parts = [*module.modules()]
-    weights = {*map(id, module.parameters()), *(id(part._parameters) for part in parts)}  # FSDP swaps them there
-    elsewhere = {*weights, *map(id, (*parts, *trainer.callbacks))}
+    submodules = [*module.modules()]
+    weight_ids = {
+        *map(id, module.parameters()),
+        *(id(part._parameters) for part in submodules),
+    }  # FSDP swaps them there
+    excluded_ids = {*weight_ids, *map(id, (*submodules, *trainer.callbacks))}
     counted = [vars(trainer._logger_connector), loop._results, loop._seen_batches_per_dataloader, deferred]
     undos = [
-        Undo({"script": sys.modules["__main__"]}, elsewhere),
-        Undo({"module": module, "callbacks": callbacks}, weights, COPIED_MAX),
-        Undo({"counted": counted}, elsewhere),
+        Undo({"script": sys.modules["__main__"]}, excluded_ids),
+        Undo({"module": module, "callbacks": callbacks}, weight_ids, COPIED_MAX),
+        Undo({"counted": counted}, excluded_ids),
     ]
     progress = loop.batch_progress.state_dict()
 

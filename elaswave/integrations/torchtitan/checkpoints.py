@@ -27,7 +27,7 @@ POSITION = "elaswave"  # key of `Job.position`, as JSON
 EXPERTS = "expert_parallel_degree"  # a key beside those of the position, which older checkpoints lack
 
 
-def _withdraw(checkpoint: str) -> None:
+def _invalidate_checkpoint(checkpoint: str) -> None:
     """Remove a checkpoint's metadata, by which torchtitan recognizes it.
 
     Files that are being overwritten must not count as a checkpoint.
@@ -89,14 +89,14 @@ class Checkpoints:
         if not manager._should_save(step, is_last):
             return
         position = {key: value for key, value in self._job.position.items() if key != "stream"}
-        teams = dist.get_world_size() // self._sharers
-        own_loaders = range(dist.get_rank() // self._sharers, self._stream.num_loaders, teams)
+        num_groups = dist.get_world_size() // self._sharers
+        own_loaders = range(dist.get_rank() // self._sharers, self._stream.num_loaders, num_groups)
         manager.states[DATALOADER] = self._stream.stored(own_loaders, position["place"][1])
         manager.states[POSITION] = json.dumps({**position, EXPERTS: self._experts})
         # The other ranks write only after rank 0 has made the plan.
         if dist.get_rank() == 0 and not catching_up.is_catching_up(self._job):
             checkpointing.confirm_owner(self._job)
-            _withdraw(manager._create_checkpoint_id(step))
+            _invalidate_checkpoint(manager._create_checkpoint_id(step))
         manager.save(step, last_step=is_last)
         self._forget_weights()
 

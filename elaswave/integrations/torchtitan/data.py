@@ -177,14 +177,14 @@ class RankStream(Stream, IterableDataset):
         A large state takes several steps.
         """
         pieces = dict[str, Piece]()
-        room = REPORT_BYTES_MAX
-        for rank, whole in self._unsent.items():
-            received = self._received_of(rank, whole)
-            if room and received is not None:
+        bytes_left = REPORT_BYTES_MAX
+        for rank, state in self._unsent.items():
+            received = self._received_of(rank, state)
+            if bytes_left and received is not None:
                 start = len(received)
-                text = whole.text[start : start + room]
-                pieces[rank] = whole._replace(start=start, text=text, is_last=start + room >= len(whole.text))
-                room -= len(text)
+                text = state.text[start : start + bytes_left]
+                pieces[rank] = state._replace(start=start, text=text, is_last=start + bytes_left >= len(state.text))
+                bytes_left -= len(text)
         return pieces or None
 
     def learn(self, reports: Sequence[Any]) -> None:
@@ -194,7 +194,7 @@ class RankStream(Stream, IterableDataset):
             for rank, fields in report.items():
                 self._add_piece(rank, Piece(*fields))
         self._unsent = {
-            rank: whole for rank, whole in self._unsent.items() if self._received_of(rank, whole) is not None
+            rank: state for rank, state in self._unsent.items() if self._received_of(rank, state) is not None
         }
 
     def _received_of(self, rank: str, piece: Piece) -> str | None:

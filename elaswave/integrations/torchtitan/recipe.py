@@ -50,7 +50,7 @@ def refusals(config: Any, kind: type, elastic: type) -> Iterator[str]:
     if parallelism.context_parallel_degree > 1 and [*model.traverse(ScaledDotProductAttention.Config)]:
         yield "context parallelism with ScaledDotProductAttention"
     if parallelism.expert_parallel_degree > 1:  # the kernels of the others can't be aborted
-        dispatchers = {type(found) for _, found, _, _ in model.traverse(LocalTokenDispatcher.Config)}
+        dispatchers = {type(dispatcher) for _, dispatcher, _, _ in model.traverse(LocalTokenDispatcher.Config)}
         yield from sorted(kind._owner.__name__ for kind in dispatchers - {AllToAllTokenDispatcher.Config})
     if parallelism.tensor_parallel_degree > 1:  # symmetric memory needs a store that all ranks share
         if config.compile.enable_async_tensor_parallel:
@@ -104,29 +104,31 @@ def _wanted_grid(parallelism: Any, workers: int, experts: int) -> Grid:
 
 def adapted(config: Any, workers: int, initial_workers: int, seed: int) -> tuple[Any, list[str]]:
     """Return the config with which torchtitan builds its parts for these workers, and the changes users must know."""
-    told = list[str]()
+    notices = list[str]()
     config = copy.copy(config)
     for name in ("parallelism", "training", "checkpoint", "debug", "metrics"):
         setattr(config, name, copy.copy(getattr(config, name)))
     parallelism = config.parallelism
     if initial_workers % (degree := parallelism.expert_parallel_degree):
         parallelism.expert_parallel_degree = 1
-        told.append(f"experts are sharded like all other weights, as {degree} doesn't divide {initial_workers} workers")
+        notices.append(
+            f"experts are sharded like all other weights, as {degree} doesn't divide {initial_workers} workers"
+        )
     if parallelism.spmd_backend != BACKEND:
         parallelism.spmd_backend = BACKEND
-        told.append(f"parallelism.spmd_backend is {BACKEND}")
+        notices.append(f"parallelism.spmd_backend is {BACKEND}")
     if not config.training.disable_cuda_graphs:
         config.training.disable_cuda_graphs = True
-        told.append("CUDA graphs are off")
+        notices.append("CUDA graphs are off")
     if parallelism.enable_fsdp_symm_mem:
         parallelism.enable_fsdp_symm_mem = False
-        told.append("FSDP uses no symmetric memory")
+        notices.append("FSDP uses no symmetric memory")
     if config.checkpoint.enable and config.checkpoint.async_mode != "disabled":
         config.checkpoint.async_mode = "disabled"
-        told.append("checkpoints are written synchronously")
+        notices.append("checkpoints are written synchronously")
     if config.debug.seed is None:
         config.debug.seed = seed
-        told.append(f"debug.seed is {seed}")
+        notices.append(f"debug.seed is {seed}")
     wanted = _wanted_grid(parallelism, workers, parallelism.expert_parallel_degree)
     if workers % wanted.mp_size:
         degrees = f"tp={wanted.tensor}, cp={wanted.context}, ep={wanted.experts}"
@@ -138,4 +140,4 @@ def adapted(config: Any, workers: int, initial_workers: int, seed: int) -> tuple
     parallelism.data_parallel_shard_degree = grid.shards * grid.batches
     config.training.global_batch_size = -1  # torchtitan demands equally many batches for all workers
     config.metrics.enable_tensorboard = config.metrics.enable_wandb = False  # until a worker is the main one
-    return config, told
+    return config, notices

@@ -242,11 +242,11 @@ class Trainer(PlainTrainer):
         sum of the losses of its own piece.
         """
         inputs, labels = batch or stream.any_batch()
-        pieces = self.parallel_dims.cp
+        cp_size = self.parallel_dims.cp
         tokens = int((labels != IGNORE_INDEX).sum()) if batch else 0
-        share = tokens / pieces if pieces > 1 else tokens
+        share = tokens / cp_size if cp_size > 1 else tokens
         shared.weigh(share)
-        shared.log(tokens=labels.numel() / pieces if batch else 0, valid_tokens=share, missing=not batch)
+        shared.log(tokens=labels.numel() / cp_size if batch else 0, valid_tokens=share, missing=not batch)
         moved = {name: value.to(self.device) if torch.is_tensor(value) else value for name, value in inputs.items()}
         return moved, labels.to(self.device), share
 
@@ -258,8 +258,8 @@ class Trainer(PlainTrainer):
         Throughput is per device, and counts the present workers.
         """
         metrics = self.metrics_processor
-        sharers = self.parallel_dims.non_data_parallel_size
-        metrics.ntokens_since_last_log += shared.total("tokens") * sharers / dist.get_world_size()
+        model_parallel_size = self.parallel_dims.non_data_parallel_size
+        metrics.ntokens_since_last_log += shared.total("tokens") * model_parallel_size / dist.get_world_size()
         metrics.data_loading_times.append(stream.loading_s)
         stream.loading_s = 0.0
 

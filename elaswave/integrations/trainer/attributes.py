@@ -66,8 +66,8 @@ def shadowed(owner: Any, **attributes: Any) -> Iterator[None]:
 def overrides(trainer: Any, *names: str) -> bool:
     """Return whether a trainer has code for one of these methods that is neither transformers' nor elaswave's."""
     owners = trainer, *type(trainer).__mro__[:-1]  # without `object`
-    found = (vars(owner)[name] for owner in owners for name in names if name in vars(owner))
-    modules = (getattr(method, "__globals__", {}).get("__name__", "") for method in found)
+    methods = (vars(owner)[name] for owner in owners for name in names if name in vars(owner))
+    modules = (getattr(method, "__globals__", {}).get("__name__", "") for method in methods)
     return any(module.partition(".")[0] not in ("transformers", "elaswave") for module in modules)
 
 

@@ -107,15 +107,15 @@ class RoundLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Yield one batch of each round, and meanwhile be Accelerate's active loader, for `gather_for_metrics`."""
-        data = _with_end(self._of_stream()) if self._indices is None else self._of_indices(self._indices)
+        data = _with_last_marked(self._of_stream()) if self._indices is None else self._of_indices(self._indices)
         state = GradientState()
         state._add_dataloader(self)
         try:
             with closing(data) as rounds:
-                for present in rounds:
-                    self.remainder = present.remainder
-                    shown = present.batch_of(self._shown_rank)
-                    self.batch_of, _, self.end_of_dataloader = present
+                for round_data in rounds:
+                    self.remainder = round_data.remainder
+                    shown = round_data.batch_of(self._shown_rank)
+                    self.batch_of, _, self.end_of_dataloader = round_data
                     yield shown
         finally:
             state._remove_dataloader(self)
@@ -136,8 +136,8 @@ class RoundLoader:
             flat = _loader_like(loader, batch_sampler=batches, collate_fn=loader.collate_fn)
         batch_sampler = _batch_sampler_of(loader)
         size = getattr(batch_sampler, "batch_size", 0)
-        is_cut = self._is_prepared and size and not getattr(batch_sampler, "drop_last", False)
-        remainder = len(loader.dataset) % (size * ranks) if is_cut else NO_REMAINDER
+        has_padding = self._is_prepared and size and not getattr(batch_sampler, "drop_last", False)
+        remainder = len(loader.dataset) % (size * ranks) if has_padding else NO_REMAINDER
 
         def needed_ranks() -> list[int]:
             return sorted({self._shown_rank, *self._rounds.own_ranks})
@@ -188,9 +188,9 @@ class RoundLoader:
         for parts, count in rounds_of_samples(samples, loader.batch_size, ranks, fills_batches=fills_batches):
             is_short = count < loader.batch_size * ranks
             if not (is_short and loader.drop_last):
-                is_cut = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
-                is_cut |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
-                yield RoundData(partial(_collated, loader, parts), count if is_cut else NO_REMAINDER)
+                has_padding = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
+                has_padding |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
+                yield RoundData(partial(_collated, loader, parts), count if has_padding else NO_REMAINDER)
 
 
 def _has_distributed_sampler(loader: Any) -> bool:
@@ -198,18 +198,20 @@ def _has_distributed_sampler(loader: Any) -> bool:
     return is_of_torch and isinstance(loader.sampler, DistributedSampler) and loader.batch_size is not None
 
 
-def _loader_of_rank(own: Any, rank: int, ranks: int) -> DataLoader:
+def _loader_of_rank(own_loader: Any, rank: int, ranks: int) -> DataLoader:
     """Return a copy of a loader whose `DistributedSampler` is that of another rank."""
-    sampler = data_parallel.sampler_of_rank(own.sampler, rank, ranks)
-    loader = unread_copy(own)
-    vars(loader).update(sampler=sampler, batch_sampler=BatchSampler(sampler, own.batch_size, own.drop_last))
+    sampler = data_parallel.sampler_of_rank(own_loader.sampler, rank, ranks)
+    loader = unread_copy(own_loader)
+    vars(loader).update(
+        sampler=sampler, batch_sampler=BatchSampler(sampler, own_loader.batch_size, own_loader.drop_last)
+    )
     return loader
 
 
-def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
+def _with_last_marked(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
     """Yield the rounds with `is_last` set on the last one, for which this reads one round ahead."""
-    for present, following in pairwise(chain(rounds, [NO_BATCH])):
-        yield present._replace(is_last=following is NO_BATCH)
+    for round_data, following in pairwise(chain(rounds, [NO_BATCH])):
+        yield round_data._replace(is_last=following is NO_BATCH)
 
 
 def rounds_of_samples(

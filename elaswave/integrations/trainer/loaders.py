@@ -145,18 +145,18 @@ class Preparation:
         """Prepare a loader with the batches of all ranks. Return it, or the rank's own loader, which refers to it."""
         if isinstance(loader, DataLoaderAdapter):
             return self._prepare(loader, *args, **more)
-        own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
-        is_early = own is None and self._group_size == 1 and divided_work.divides_early_work(world)
+        rank_loader = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
+        is_early = rank_loader is None and self._group_size == 1 and divided_work.divides_early_work(world)
         if (self.is_for_evaluation or is_early) and not (has_stream(loader) or self._config.dispatch_batches):
             with world.alone(False), data_parallel.keeping_order(loader):
-                own = _as(EvaluationLoader, self._prepare(loader, *args, **more))
+                rank_loader = _as(EvaluationLoader, self._prepare(loader, *args, **more))
         divided = self._with_batches_of_ranks(loader)
         with world.alone(), shadowed(self._config, dispatch_batches=False, split_batches=False):
-            whole = _as(WholeLoader, self._prepare(divided, *args, **more))
-        if own is None:
-            return whole
-        vars(own)[ORIGIN] = Origin(whole, _settings_of(own))
-        return own
+            all_ranks_loader = _as(WholeLoader, self._prepare(divided, *args, **more))
+        if rank_loader is None:
+            return all_ranks_loader
+        vars(rank_loader)[ORIGIN] = Origin(all_ranks_loader, _settings_of(rank_loader))
+        return rank_loader
 
     def _of_rank(self, loader: Any, *args: Any, **more: Any) -> Any:
         """Prepare a training loader for this rank, and give it whichever of our two subclasses fits its class."""
@@ -227,16 +227,16 @@ def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
     return loader_of_job(_unwrapped(own), hook, set_epoch, repeats=True, group_size=group_size)
 
 
-def _is_divided_by_accelerate_alone(own: Any, origin: Origin) -> bool:
+def _is_divided_by_accelerate_alone(rank_loader: Any, origin: Origin) -> bool:
     """Return whether the ranks' loaders are parts of one loader, and the script hasn't changed them since."""
-    if _has_changed(own, origin):
+    if _has_changed(rank_loader, origin):
         return False
-    whole = origin.whole.base_dataloader
-    if not has_stream(whole):
-        return not isinstance(get_sampler(whole), DistributedSampler)
-    if type(own) is DispatchedLoader or data_parallel.streams_of_ranks(whole, world.job_size):
+    base_loader = origin.whole.base_dataloader
+    if not has_stream(base_loader):
+        return not isinstance(get_sampler(base_loader), DistributedSampler)
+    if type(rank_loader) is DispatchedLoader or data_parallel.streams_of_ranks(base_loader, world.job_size):
         return True
-    return not divides_itself(whole)
+    return not divides_itself(base_loader)
 
 
 def _unwrapped(loader: Any) -> Any:

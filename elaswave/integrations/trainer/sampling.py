@@ -91,11 +91,11 @@ class SampledSteps(TrainerSteps):
         if not self._by_rank:
             yield self._as_sampled(inputs)
             return
-        turn, rank = divmod(self._runtime.batch_in_step, self.ranks)
+        accumulation_index, rank = divmod(self._runtime.batch_in_step, self.ranks)
         edits, items, attributes = self._by_rank[rank]
         items, attributes = copy_to_device([items, attributes], self._trainer.args.device)
         with shadowed(self._trainer, **({} if rank == self._own_rank else attributes)):
-            yield _edited(inputs, *copy.deepcopy(edits[turn])), items
+            yield _edited(inputs, *copy.deepcopy(edits[accumulation_index])), items
 
 
 @dataclass(frozen=True, eq=False)

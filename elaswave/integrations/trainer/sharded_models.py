@@ -47,7 +47,7 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
         show_mesh(trainer.accelerator, mesh)
     recomputes = getattr(args, "activation_checkpointing", None) or args.gradient_checkpointing
     sharding = replace(sharding, activation_checkpointing=sharding.activation_checkpointing and not recomputes)
-    others = other_modules(trainer).values()
+    other_models = other_modules(trainer).values()
     # The Trainer gives unsharded parameters groups of their own, but only if it finds the others sharded.
     has_optimizer_first = sharding.is_fsdp2 and shards_all_trained(trainer.model, sharding)
     if has_optimizer_first:
@@ -59,21 +59,23 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
     tell_of_own_steps([trainer.optimizer])
 
     trained = {parameter for group in trainer.optimizer.param_groups for parameter in group["params"]}
-    large = [model for model in others if any(isinstance(inner, PreTrainedModel) for inner in model.modules())]
-    for model in others:
-        if model not in large:
+    pretrained_models = [
+        model for model in other_models if any(isinstance(inner, PreTrainedModel) for inner in model.modules())
+    ]
+    for model in other_models:
+        if model not in pretrained_models:
             model.to(args.device)
             continue
         follows_in_float32 = getattr(args, "sync_ref_model", False) and not sharding.stays_whole
         if trained.isdisjoint(map(optimized, model.parameters())) and not follows_in_float32:
             model.requires_grad_(False)  # a reference or a teacher, which needs no float32 weights
         # Its block classes may differ from the trained model's, and no backward pass frees its gathered weights.
-        of_model = replace(sharding, block_classes=(), reshard_after_forward=True, activation_checkpointing=False)
-        shard_model(model, of_model, mesh, optimizers=[trainer.optimizer])
-    for model in () if sharding.stays_whole else (trainer.model, *large):
+        model_sharding = replace(sharding, block_classes=(), reshard_after_forward=True, activation_checkpointing=False)
+        shard_model(model, model_sharding, mesh, optimizers=[trainer.optimizer])
+    for model in () if sharding.stays_whole else (trainer.model, *pretrained_models):
         prepare_generation(model, job, reshards=sharding.reshard_after_forward or model is not trainer.model)
-    loop_of(job).script.note_held([model for model in others if model not in large])
-    return large
+    loop_of(job).script.note_held([model for model in other_models if model not in pretrained_models])
+    return pretrained_models
 
 
 def end_zero_training(trainer: Any, job: Job) -> None:

@@ -65,8 +65,8 @@ class Schedule:
 
         The batches of all processes for the same micro-steps are adjacent.
         """
-        turn, process = divmod(batch, self.workers)
-        micro_step = turn * self.micro_steps
+        index_in_process, process = divmod(batch, self.workers)
+        micro_step = index_in_process * self.micro_steps
         cycle, offset = divmod(micro_step, self.period)
         step = micro_step // self.accumulation
         first_step = cycle * self.period // self.accumulation

@@ -234,18 +234,18 @@ class Server:
         """Send the weights and their name unless the server has them, connecting to it first if need be."""
         client = self._weights_client or Client(self.url, session)
         client.session = session
-        present = client.weights_name()
-        if present is None:  # this worker has the lock, so no other one is sending
+        name_on_server = client.weights_name()
+        if name_on_server is None:  # this worker has the lock, so no other one is sending
             raise ServerStuck(AWAITS_WEIGHTS)
-        if _is_name_of(present, wanted):
+        if _is_name_of(name_on_server, wanted):
             return
         client.set_weights_name(INCOMPLETE_NAME)
-        if present == INCOMPLETE_NAME:
+        if name_on_server == INCOMPLETE_NAME:
             with suppress(ServerLost, RequestRefused):  # the lost sender may not have begun its update
                 client._finish_weight_update()  # until then, the server refuses another update
         with torch.cuda.device(weights.device) if weights.device.type == "cuda" else nullcontext():
             if (
-                client is not self._weights_client or present != self._sent_name
+                client is not self._weights_client or name_on_server != self._sent_name
             ):  # restarted, or connected to another worker
                 self._disconnect()
                 self._weights_client = client

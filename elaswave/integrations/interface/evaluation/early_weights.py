@@ -29,22 +29,24 @@ def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int 
     `number` is the module's index among those that the script has prepared, or another name that all workers give it.
     `rank` is None in a standby, which only reads.
     """
-    run = arrival.first_folder()
-    assert run is not None
-    folder = run / exchange.FOLDER / f"model-{number}"
+    run_folder = arrival.first_folder()
+    assert run_folder is not None
+    folder = run_folder / exchange.FOLDER / f"model-{number}"
     path = folder / WEIGHTS_FILE
     tensors = _tensors_of(module)
-    if rank is not None and not (path.exists() or has_begun(run)):
+    if rank is not None and not (path.exists() or has_begun(run_folder)):
         folder.mkdir(parents=True, exist_ok=True)
         write_file(folder / str(rank), json.dumps({name: _digest_of(tensor) for name, tensor in tensors.items()}))
         if rank == 0:
             names = _differing(tensors, [folder / str(other) for other in range(ranks)])
             kept_file.save(path, {name: tensors[name].to("cpu", copy=True) for name in names})
-    exchange.await_files(run, [path], "the broadcast of rank 0's weights")
+    exchange.await_files(run_folder, [path], "the broadcast of rank 0's weights")
     for name, weight in torch.load(path, mmap=True, weights_only=True).items() if path.exists() else ():
-        own = tensors.get(name)
-        if own is not None and _digest_of(own) != _digest_of(weight):  # a write would copy the pages of a mapped file
-            own.copy_(weight)
+        local_tensor = tensors.get(name)
+        if local_tensor is not None and _digest_of(local_tensor) != _digest_of(
+            weight
+        ):  # a write would copy the pages of a mapped file
+            local_tensor.copy_(weight)
 
 
 def digest_of(module: torch.nn.Module) -> int:
@@ -70,5 +72,5 @@ def _differing(tensors: Mapping[str, torch.Tensor], digest_files: Sequence[Path]
         if deadline.passed():
             return [*tensors]
         time.sleep(arrival.POLL_S)
-    of_ranks = [json.loads(path.read_text()) for path in digest_files]
-    return [name for name in tensors if len({digests.get(name) for digests in of_ranks}) > 1]
+    digests_by_rank = [json.loads(path.read_text()) for path in digest_files]
+    return [name for name in tensors if len({digests.get(name) for digests in digests_by_rank}) > 1]

@@ -154,11 +154,11 @@ class Rounds:
         while True:
             if self._loop is None:
                 with self._outside.unrecorded():
-                    reports = self._pass_outside(work, knowledge)
+                    reports = self._try_round_outside_training(work, knowledge)
             else:
                 with ExitStack() as on_error:
                     on_error.callback(undo)  # the evaluation begins again if a rank is missing
-                    reports = self._shared_pass(self._loop, work, knowledge)
+                    reports = self._try_round_in_training(self._loop, work, knowledge)
                     on_error.pop_all()
                 if self._loop.status.step_is_abandoned:
                     return None
@@ -172,7 +172,7 @@ class Rounds:
         self._number += 1
         self._attempt(work, self.own_rank, Knowledge())
 
-    def _in_world(self, rank: int) -> int:
+    def _global_rank_of(self, rank: int) -> int:
         """Return the rank that the script sees while this worker computes the batch of a data-parallel rank."""
         return rank if self._loop is None else model_parallel.rank_for(self._loop, rank)
 
@@ -182,7 +182,7 @@ class Rounds:
         The collectives are answered from `knowledge`, which has the certain or guessed results of earlier passes. The
         batch's side effects are undone unless it belongs to this worker's own rank.
         """
-        attempt = self._present = Attempt(self._in_world(rank), self._world_size, knowledge)
+        attempt = self._present = Attempt(self._global_rank_of(rank), self._world_size, knowledge)
         undo = work.mark() if rank != self.own_rank else lambda: None
         with self._as_rank(rank, attempt.gather):
             report = attempt.run(partial(work.compute, rank, attempt.without_guesses))
@@ -193,18 +193,18 @@ class Rounds:
     def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
         """Act as a rank in this context: with its random seed, and with `gather` serving its collectives."""
         position = self.seed, EVALUATION, self._number, rank
-        imitated = ImitatedRank(self._in_world(rank), lambda name, value: gather(name, self._as_sent(value)))
-        place = world.as_rank(imitated) if self._world_size > 1 else world.alone()
+        imitated = ImitatedRank(self._global_rank_of(rank), lambda name, value: gather(name, self._as_sent(value)))
+        rank_context = world.as_rank(imitated) if self._world_size > 1 else world.alone()
         if self._loop is None:
-            with rng_resharding.restoring(rng_resharding.GLOBAL_GENERATORS), place:
+            with rng_resharding.restoring(rng_resharding.GLOBAL_GENERATORS), rank_context:
                 seed_all(*position)
                 yield
         else:
             self._loop.seed_generators(*position)
-            with self._loop.generators.seeded(*position), place:
+            with self._loop.generators.seeded(*position), rank_context:
                 yield
 
-    def _pass_outside(self, work: Round, knowledge: Knowledge) -> list[Report]:
+    def _try_round_outside_training(self, work: Round, knowledge: Knowledge) -> list[Report]:
         """Make one pass over a round outside of a training, and return the reports of all ranks.
 
         The list is empty if the workers have given up sharing the evaluation during the pass.
@@ -212,28 +212,30 @@ class Rounds:
         outside = self._outside
         if not outside.are_real:
             return [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
-        report = self._with_others(work, self.own_rank, outside.exchange)
+        report = self._compute_with_real_collectives(work, self.own_rank, outside.exchange)
         return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]
 
-    def _shared_pass(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
+    def _try_round_in_training(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
         """Make one pass over a round together with the job's workers, and return the reports of all ranks.
 
         The list is empty if a failure has left some ranks with exchanged values, and others without.
         """
         complete_view = self._view_with_all_ranks(loop)
-        shared = share_list(loop, range(self.ranks))
-        for rank in shared:
+        shared_ranks = share_list(loop, range(self.ranks))
+        for rank in shared_ranks:
             is_exchanged = complete_view is not None and loop.member.view is complete_view
             if is_exchanged:
-                report = self._with_others(work, rank, partial(_exchange, loop, self._in_world(rank)))
+                report = self._compute_with_real_collectives(
+                    work, rank, partial(_exchange, loop, self._global_rank_of(rank))
+                )
             else:
                 report = self._attempt(work, rank, knowledge)
-            shared.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
+            shared_ranks.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
         tensor_ranks = range(self._partners // loop.assignment.pieces)  # these have equal results, reported once
-        rows = [row for row in shared.collected for _ in tensor_ranks]
-        reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in rows]
-        exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared.collected]
-        return reports if all(exchanged) or not any(row[0] for row in shared.collected) else []
+        entries = [entry for entry in shared_ranks.collected for _ in tensor_ranks]
+        reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in entries]
+        exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared_ranks.collected]
+        return reports if all(exchanged) or not any(entry[0] for entry in shared_ranks.collected) else []
 
     def _view_with_all_ranks(self, loop: Loop) -> object | None:
         """Return the view in which all workers begin the pass, or None if a rank has no worker in it.
@@ -245,12 +247,14 @@ class Rounds:
             return view if workers == self._world_size else None
         return None
 
-    def _with_others(self, work: Round, rank: int, exchange: Callable[[str, Any], list[Any] | None]) -> Report:
+    def _compute_with_real_collectives(
+        self, work: Round, rank: int, exchange: Callable[[str, Any], list[Any] | None]
+    ) -> Report:
         """Compute a rank's batch, and exchange the values of its collectives with the other workers as they come.
 
         After a failure the batch runs to its end with guesses, as it may have swapped weights, or gathered shards.
         """
-        attempt = self._present = Attempt(self._in_world(rank), self._world_size, Knowledge())
+        attempt = self._present = Attempt(self._global_rank_of(rank), self._world_size, Knowledge())
 
         def gather(name: str, value: Any) -> list[Any]:
             # Connections reuse their buffers outside of inference mode.
@@ -258,7 +262,9 @@ class Rounds:
                 values = None if attempt.calls else exchange(name, value)
             if values is None:
                 return attempt.gather(name, value)
-            return [value if other == self._in_world(rank) else values[other] for other in range(self._world_size)]
+            return [
+                value if other == self._global_rank_of(rank) else values[other] for other in range(self._world_size)
+            ]
 
         with self._as_rank(rank, gather):
             report = attempt.run(partial(work.compute, rank, nullcontext))

@@ -73,13 +73,13 @@ class OutsideRanks:
             self.are_real = membership.has_state and len(membership.worker_ids) == world.job_size
         compares_weights = self.are_real and membership is not None
         weights = early_weights.digest_of(model) if compares_weights and model is not None else 0
-        if (of_ranks := self.exchange("the start of an evaluation", [seed, data, weights])) is None:
+        if (starts_by_rank := self.exchange("the start of an evaluation", [seed, data, weights])) is None:
             return seed
-        if any(start[1:] != of_ranks[0][1:] for start in of_ranks):  # compares data and weights
+        if any(start[1:] != starts_by_rank[0][1:] for start in starts_by_rank):  # compares data and weights
             self.are_real = False
             role.tell(ALONE.format(why=UNLIKE))
             return seed
-        return of_ranks[0][0]  # the seed of rank 0
+        return starts_by_rank[0][0]  # the seed of rank 0
 
     def _prepare_before_training(self, model: torch.nn.Module | None) -> bool:
         """Find this worker's rank, adopt rank 0's weights, and return whether the evaluation can be shared.

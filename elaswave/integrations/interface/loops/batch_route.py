@@ -137,7 +137,9 @@ def loop_offsets(code: CodeType, offset: int) -> range:
     start = offset
     while dis.opname[code.co_code[start - 2]] == "EXTENDED_ARG":  # an instruction has two bytes
         start -= 2
-    return range(start, next(found.argval for found in dis.get_instructions(code) if found.offset == offset))
+    return range(
+        start, next(instruction.argval for instruction in dis.get_instructions(code) if instruction.offset == offset)
+    )
 
 
 @lru_cache(maxsize=256)
@@ -157,7 +159,7 @@ def youngest_links(askers: Askers) -> Links | None:
     """
     candidates = live_instances(*_native_iterator_types(), generation=0)
     is_young = sum(map(partial(_is_asking, askers), candidates)) == len(askers.generator_ids)
-    return _links_among(candidates, askers) if is_young else None
+    return _wrapping_iterators_among(candidates, askers) if is_young else None
 
 
 def all_links(askers: Askers) -> Links:
@@ -165,7 +167,7 @@ def all_links(askers: Askers) -> Links:
     _native_iterator_types.cache_clear()  # an extension may have brought further ones
     is_asking = partial(_is_asking, askers)
     candidates = objects_around(GeneratorType, is_asking, _native_iterator_types(), len(askers.generator_ids))
-    return _links_among(candidates, askers)
+    return _wrapping_iterators_among(candidates, askers)
 
 
 @lru_cache(maxsize=1)
@@ -179,7 +181,7 @@ def _is_asking(askers: Askers, thing: Any) -> bool:
     return type(thing) is GeneratorType and thing.gi_running and id(thing.gi_frame) in askers.generator_ids
 
 
-def _links_among(candidates: list[Any], askers: Askers) -> Links:
+def _wrapping_iterators_among(candidates: list[Any], askers: Askers) -> Links:
     """Pick the iterators between the loader and the script's loop, and check that each can pass a batch on twice.
 
     All other objects are removed from `candidates`, as the references to the iterators are counted.
@@ -210,9 +212,11 @@ def _links_among(candidates: list[Any], askers: Askers) -> Links:
 
 def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
     """Return the asking generators, the innermost first, each followed by the C iterators that wrap it."""
-    generators = {id(thing.gi_frame): thing for thing in candidates if _is_asking(askers, thing)}
-    natives = [thing for thing in candidates if type(thing) is not GeneratorType]
-    wrappers = grouped([(source_id, thing) for thing in natives for source_id in {*map(id, _sources_of(thing))}])
+    generators = {id(iterator.gi_frame): iterator for iterator in candidates if _is_asking(askers, iterator)}
+    natives = [iterator for iterator in candidates if type(iterator) is not GeneratorType]
+    wrappers = grouped(
+        [(source_id, iterator) for iterator in natives for source_id in {*map(id, _sources_of(iterator))}]
+    )
     route = list[Any]()
     for frame_id in askers.generator_ids:
         pending = [generators[frame_id]]

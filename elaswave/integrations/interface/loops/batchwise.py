@@ -205,14 +205,14 @@ class BatchwiseTraining:
                 self._script_loop = None
                 self._unfinished = (script_loop, epoch) if script_loop.on_generator_close() else None
                 if self._unfinished is None and script_loop.is_breaking:
-                    self._take_back_step()
+                    self._cancel_step()
                 if self._unfinished is None and script_loop.is_over:
                     self._commit_at_exit(epoch)
                 raise
             self._script_loop = None
             script_loop.release_trap()
 
-    def _take_back_step(self) -> None:
+    def _cancel_step(self) -> None:
         """Treat the present step as not begun, if the script leaves its loop before the first backward pass."""
         if self._step is not None and self._is_step_untouched:
             loop = loop_of(self.job)
@@ -247,14 +247,14 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         return (step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)) // self.data_ranks
 
-    def _epoch_batches(self, of_script: DataLoader, number: int, skipped: int) -> Epoch:
+    def _epoch_batches(self, script_loader: DataLoader, number: int, skipped: int) -> Epoch:
         """Yield this worker's batches of the next epoch, or of the rest of the epoch of a loaded checkpoint.
 
         Each epoch is one loop of `Job.steps`. `number` and `skipped` are as for `batches`.
         """
         job = self.job
         workers = self.data_ranks
-        loader = self.reading.for_job(of_script)
+        loader = self.reading.for_job(script_loader)
         loop = loop_for_kept_models(job)
         epoch = self.position.begin_epoch(loader, skipped)
         loop.script.is_batchwise = True
@@ -263,26 +263,26 @@ class BatchwiseTraining:
         loop.adapter.may_run_ahead = False  # the script's own loop can't go back by a step
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
-        dealt = self.dealt_out(loader, workers)
-        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
-        others = [other for other in self.loaders if other.loader is not of_script]
+        interleaved = self.dealt_out(loader, workers)
+        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or interleaved is not None)
+        other_loaders = [other for other in self.loaders if other.loader is not script_loader]
         loop.status.kind = LoopKind(
             driver=Driver.PREPARED_LOADER,
             world_size=launched.initial_workers(),
             data_ranks=workers,
             loader=loader,
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
-            reordered=None if dealt is None else lambda _: dealt,
+            reordered=None if interleaved is None else lambda _: interleaved,
             streams_of_ranks=self.streams_of_ranks(loader, workers),
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
             loads_by_rank=self.reading.is_by_rank,
         )
         loop.adapter.corrections = corrections.Corrections(
-            changes=self._changes_for(of_script, limit),
+            changes=self._changes_for(script_loader, limit),
             world_changes=[*data_parallel.world_changes(workers), *self.position.size.changes],
-            evaluates=loop.engine.computes_alone and bool(others),
+            evaluates=loop.engine.computes_alone and bool(other_loaders),
             divides_more=bool(launched.unedited_script)
-            and any(other.is_stream or not loop.engine.computes_alone for other in others),
+            and any(other.is_stream or not loop.engine.computes_alone for other in other_loaders),
             rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
             loader_changes=[DIVIDES_LOSS] if self._divides_loss and self.accumulate > 1 else (),
         )
@@ -294,7 +294,7 @@ class BatchwiseTraining:
                 for self._step in steps:
                     yield from self._batches_of(self._step)
             if self._step is None:
-                yield from self._stand_in(of_script)
+                yield from self._stand_in(script_loader)
         finally:
             if self._step is not None and self._is_behind_batches:  # the script has left its loop
                 self._carry_gradients()

@@ -220,19 +220,19 @@ class Loader:
         late to fall back.
         """
         unused = self._training.unused_loaders
-        views = [other for other in unused if other.loader is self.loader]  # see `skipping`
-        unused.difference_update(views)
+        aliases = [other for other in unused if other.loader is self.loader]  # see `skipping`
+        unused.difference_update(aliases)
         loader = self.loader if self._evaluates else self._training.position.with_batch_size_of_run(self.loader)
-        for view in views:
-            view.check_early_lengths(evaluates=self._evaluates)
-            if loader is not view.loader and view.early_lengths:
+        for alias in aliases:
+            alias.check_early_lengths(evaluates=self._evaluates)
+            if loader is not alias.loader and alias.early_lengths:
                 size = batch_size_of(loader)
                 why = (
                     f"the run had {size}, as its release showed scripts a world size of 1, and the script has counted "
                     f"with len(loader) already; give it {size} to resume"
                 )
-                raise ConfigError("DataLoader.batch_size", batch_size_of(view.loader), why)
-            view.loader = loader
+                raise ConfigError("DataLoader.batch_size", batch_size_of(alias.loader), why)
+            alias.loader = loader
         for other in () if self._evaluates else unused:
             other.check_early_lengths(evaluates=True)
 

@@ -85,8 +85,8 @@ class TrainingPosition:
         training.is_resumed = True
         workers_now = training.data_ranks
         workers, accumulation = state.get("counted", (workers_now, training.accumulate))
-        kept = state.get(step_size.KEY)
-        self.size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)
+        saved_step_size = state.get(step_size.KEY)
+        self.size.resume(state, saved_step_size, workers=workers, accumulation=accumulation, workers_now=workers_now)
         loop = loop_for_kept_models(training.job)
         loop.gradients.resume(state["exponents"])
         loop.reports.trackers.resume(state.get("trackers", {}), logs=role.is_main())
