@@ -393,7 +393,10 @@ class Elastic(_AnyTrainer):
     def _run_epoch(
         self, *, model: Any, epoch: int, trial: Any, ignore_keys_for_eval: Any, start_time: float, **more: Any
     ) -> None:
-        """Run the job's steps in the Trainer's own loop, one at a time, until an epoch or the training ends."""
+        """Run the job's steps in the Trainer's own loop, one at a time, until an epoch or the training ends.
+
+        If a failure rolls a step back, the job yields it again, and the callbacks that preceded it are repeated.
+        """
         run_epoch = stock_function_of(super()._run_epoch)
         more |= {"trial": trial, "ignore_keys_for_eval": ignore_keys_for_eval, "start_time": start_time}
         while (step := self.__next_step or next(self.__steps, None)) is not None:
@@ -438,7 +441,7 @@ class Elastic(_AnyTrainer):
         return self.__next_step is not None and self.__next_step.number <= step.number
 
     def __precedes_epoch(self, step: Step) -> bool:
-        """Return whether callbacks see an epoch begin after this step. A replay may have skipped later steps."""
+        """Return whether the next step starts a new epoch. A replay may have skipped the steps in between."""
         following = self.__next_step
         if following is None or following.number == step.number + 1:
             return step.ends_epoch
@@ -586,6 +589,7 @@ class Elastic(_AnyTrainer):
             self.__is_best_loaded = True
 
     def _load_best_model(self) -> None:
+        """Load the best checkpoint, unless `__load_best_in_step` has done that already."""
         if not self.__is_best_loaded:
             with without_fsdp(self):
                 super()._load_best_model()

@@ -6,7 +6,7 @@ step. With a plugin for FSDP or DeepSpeed, `prepare` shards the models: see `sha
 
 Within `accumulate`, each loss is divided by the accumulation. Between two batches of a step, `.grad` has the rank's own
 sum, and what the script does to it counts, as under torchrun. With a sharded model it is None. After a `load_state`
-behind a loop, the job goes on counting its steps. If the script assigns another `state_dict` to its unsharded model, as
+after a loop, the job goes on counting its steps. If the script assigns another `state_dict` to its unsharded model, as
 those with LoRA do to keep their files small, new workers still get all weights.
 """
 
@@ -454,6 +454,8 @@ class Accelerator(accelerate.Accelerator):
         """Write sharded models and optimizers to a staging folder, and return that; None if nothing is staged.
 
         All workers do this, before the main process has chosen or created the checkpoint's folder.
+
+        The script's save hooks also run here.
         """
         if self.__sharded is None:
             return None

@@ -128,7 +128,7 @@ def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:
 
 
 def _beyond_total_limit(project: ProjectConfiguration, but_for: Path | None) -> list[Path]:
-    """Return the oldest checkpoints that `total_limit` removes to make room for one more."""
+    """Return the oldest checkpoints that `total_limit` removes to make room for one more, not counting `but_for`."""
     if project.total_limit is None:
         return []
     paths = {*numbered_parent(project).glob("*")} - {but_for}

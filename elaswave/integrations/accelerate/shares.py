@@ -87,7 +87,7 @@ class DispatchedShare:
         return math.floor(rounds) if self._loader.drop_last else math.ceil(rounds)
 
     def batches(self, epoch: int) -> Iterator[Any]:
-        """Yield this rank's part of each round of the stream, cut out by Accelerate's own dispatcher."""
+        """Yield this rank's slice of each global batch of the stream, cut out by Accelerate's own dispatcher."""
         dataset: Any = self._loader.dataset
         if hasattr(dataset, "set_epoch"):
             dataset.set_epoch(epoch)
@@ -107,7 +107,7 @@ class DispatchedShare:
             _end(dispatcher)
 
     def _next_round(self, stream: Iterator[Any]) -> list[Any]:
-        """Read the batches of a round from the stream. If the ranks have read different ones, take rank 0's."""
+        """Read the stream's next batches, enough for one on every rank. If the ranks' reads differ, take rank 0's."""
         batches = [*islice(stream, self._batches_per_round)]
         plain = [dict(batch) if isinstance(batch, Mapping) else batch for batch in batches]
         digest = hashlib.sha256((states.as_text(plain, sys.maxsize) or "").encode()).hexdigest()
@@ -119,6 +119,7 @@ class DispatchedShare:
         """Return Accelerate's dispatcher over the queue, set up to cut out this rank's rows without collectives."""
 
         def own_rows(batch: Any, rows: slice, **_: Any) -> Any:
+            """Slice this rank's samples out of a concatenated batch, in place of the dispatcher's `slice_fn`."""
             # The dispatcher's first call takes the rows with which it pads the last round.
             is_filling = next(calls) == 0 and not self._loader.drop_last
             start = 0 if is_filling else self._rank * rows.stop

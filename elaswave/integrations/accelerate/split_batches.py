@@ -45,6 +45,7 @@ class SplitSampler(Sampler[Any]):
         return _count_parts(len(self.whole_batches), len(samples), self.batch_size, self._ranks)
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield each rank's part of the first batch, then of the second, and so on."""
         shards = [
             BatchSamplerShard(_Pass(self.whole_batches, batches), self._ranks, rank, True, even_batches=False)  # type: ignore[arg-type]
             for rank, batches in enumerate(tee(self.whole_batches, self._ranks))
@@ -76,6 +77,7 @@ class SplitStream(DataLoader):
             self.collate_fn = partial(_collate_parts, loader.collate_fn, self.part_size)
 
     def __len__(self) -> int:
+        """Return the number of per-rank parts in all batches; a short last batch may have fewer parts than ranks."""
         dataset: Any = self.dataset
         rounds = super().__len__()
         last_rows = len(dataset) - (rounds - 1) * self.part_size * self.ranks

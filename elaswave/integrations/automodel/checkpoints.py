@@ -129,7 +129,7 @@ class Checkpoints:
         return None if self._recipe.peft_config else self._recipe.moe_mesh
 
     def _whole_experts(self, *, is_saved: bool) -> Any:
-        """Return the context in which checkpoints see the experts as on a single group; see `as_one_group`.
+        """Return the context in which state dicts contain each worker's experts unsharded; see `as_one_group`.
 
         It does nothing without expert parallelism, or with an adapter.
         """

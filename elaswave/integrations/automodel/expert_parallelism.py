@@ -125,9 +125,9 @@ class WholeExperts:
                 state[prefix + name] = weights
 
     def _whole(self, weights: DTensor) -> torch.Tensor:
-        """Return one tensor for all experts that this worker computes.
+        """Return the unsharded weights of this expert-parallel rank's experts, gathered from their FSDP shards.
 
-        Without `gathers`, only the rows of its local shard are filled.
+        Without `gathers`, only the local shard is filled in.
         """
         local_shard = weights.to_local().detach()
         group = weights.device_mesh.get_group(SHARDS)

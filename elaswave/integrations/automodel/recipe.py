@@ -148,6 +148,7 @@ class Recipe(PlainRecipe):
         return model
 
     def _create_distributed_setup(self) -> Any:
+        """Return Automodel's distributed setup with the job's device, and a mesh of the current workers."""
         self.dist_env.device = self._job.device
         self.dist_env.is_main = starts_as_main()
         moe_mesh = self._parallelism.group_mesh if self._parallelism else None

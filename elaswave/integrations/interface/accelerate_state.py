@@ -135,6 +135,8 @@ def _wrap_operations(world: World) -> None:
         return run_collective(world, FrameworkCall("gather_object"), plain_gather_object, object)
 
     def reduce(tensor: Any, reduction: str = "mean", scale: float = 1.0) -> Any:
+        """Run Accelerate's `reduce` on each tensor through the job's collectives; like it, never return the input."""
+
         def reduce_one(part: Any) -> Any:
             collective = partial(plain_reduce, reduction=reduction, scale=scale)
             result = run_collective(world, FrameworkCall("accelerator.reduce"), collective, part)

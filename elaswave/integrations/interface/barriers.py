@@ -46,9 +46,11 @@ class Barriers:
             yield
 
     def barrier(self) -> None:
-        """Serve `torch.distributed.barrier`, in the way that fits the present place in the script.
+        """Implement `torch.distributed.barrier`; how it waits depends on where the script is.
 
-        In a batch of a smaller job it doesn't wait, as the workers may have different numbers of batches.
+        There are cases for a framework's own call, for a rank that this worker simulates, for code outside of a
+        training, for a batch, and for code between steps. In a batch of a job that has shrunk it doesn't wait, as the
+        workers may have different numbers of batches.
         """
         loop = self._world.loop
         self.count += not self._are_skipped
@@ -75,7 +77,7 @@ class Barriers:
             loop.files.on_main(self._barrier)  # a barrier that is recorded in the journal, for replays
 
     def _framework_barrier(self) -> None:
-        """Serve a barrier that comes through a framework's function, such as `wait_for_everyone`.
+        """Implement a barrier that is called through a framework's function, such as `wait_for_everyone`.
 
         If the script has called that function, wait for all workers. If the framework itself has, wait only where
         `_try_to_meet` does: the adapter orders that work already, and a new worker may come there alone.
@@ -97,10 +99,11 @@ class Barriers:
             self.wait_for_workers()
 
     def _try_to_meet(self) -> bool:
-        """End the main worker's tasks at a barrier, and return whether all workers have met in it.
+        """Run a barrier if one is possible at this point of the script, and return whether it has run.
 
-        They meet before the first training, in a framework's evaluation, and while each has its own rank. Otherwise the
-        caller must wait for them, if it needs to.
+        It is possible before the first training, in a framework's evaluation, and while each rank has its own worker.
+        Otherwise the caller must wait for the others, if it needs to. Except in a simulated rank, this also ends the
+        section that only the main worker runs.
         """
         if self._world.imitated is not None:
             self._world.imitated.gather("barrier", None)
@@ -129,7 +132,7 @@ class Barriers:
             self.wait_for_workers()
 
     def meet_in_batch(self) -> bool:
-        """Wait for all ranks within a training batch, if each has its own worker; return whether they have met."""
+        """Run a barrier within a training batch, if each rank has its own worker; return whether it has run."""
         world = self._world
         loop = world.loop
         if loop is None or world.place is not Place.BATCH or world.imitated is not None or main_tasks.is_alone:
@@ -139,7 +142,7 @@ class Barriers:
         return loop.status.is_computing and not loop.is_catching_up and model_parallel.meet_in_batch(loop, world.size)
 
     def wait_for_workers(self, patience_s: float = 0.0) -> None:
-        """Wait for all workers that have not failed, in or after a training, if they all come to this place.
+        """Run a barrier among the surviving workers, in or after a training, if they all reach this line.
 
         After a training, `patience_s` extends the timeout of collectives.
         """
@@ -155,7 +158,7 @@ class Barriers:
             main_tasks.meetings(membership).barrier(patience_s)
 
     def _meets_real_ranks(self) -> bool:
-        """Wait for all ranks, outside of batches and while each has its own worker; return whether they have met.
+        """Run a barrier outside of batches, if each rank has its own worker; return whether it has run.
 
         Such a barrier also waits for a replacement that finishes a failed worker's work.
         """

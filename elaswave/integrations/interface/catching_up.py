@@ -61,9 +61,10 @@ def evaluate_once(job: Job, evaluate: Callable[[], list[Any]], bytes_max: int) -
 
 
 def logged(job: Job, compute: Callable[[], Any], stand_in: Callable[[], object]) -> Any:
-    """Return the result of work that all workers `compute` together, and log it for a rank's replacement.
+    """Return the result of a collective computation, and record it for the replacement of a failed rank.
 
-    That one runs the `stand_in` for its side effects, and gets the logged result. Any other replay gets None.
+    A replacement can't repeat `compute` alone. It runs `stand_in`, a local substitute, for its side effects, and gets
+    the recorded result. Any other worker that is replaying gets None.
     """
     ranks = loop_of(job).ranks
     if ranks.catch_up.is_past_safe_point:
@@ -88,7 +89,7 @@ def hold(job: Job, name: str, values: dict[str, Any]) -> None:
 
 
 def capture_before_loop(job: Job) -> Callable[[], None]:
-    """Let a rank's replacement get what the script changes from here to the call of the returned function.
+    """Track the variables that the script changes until the returned function is called, for a rank's replacement.
 
     This is for a rank's work before the first loop, which a standby does as another rank.
     """
@@ -99,7 +100,7 @@ def capture_before_loop(job: Job) -> Callable[[], None]:
 
 @contextmanager
 def unrecorded(job: Job) -> Iterator[None]:
-    """Keep what runs in this context out of the journal, and out of the count of evaluations.
+    """Keep what runs in this context out of the replay journal, and out of the count of evaluations.
 
     This is for an evaluation that a new worker or a repeated step leaves out, or does in another way.
     """

@@ -52,7 +52,7 @@ def may_load_by_rank(job: Job, position: Position | None, models: Sequence[nn.Mo
 
 
 def marks_of_run(job: Job, position: Position | None, models: Sequence[nn.Module]) -> Position | None:
-    """Return the saved entries that say which rules the resumed run has followed; None for a new run.
+    """Return the saved entries that say which release's training rules a resumed run follows; None for a new run.
 
     `position` is that of the framework's checkpoint from which the training resumes, if any.
     """

@@ -84,7 +84,7 @@ class Collectives:
         return bool(hidden_variables) and self._world.loop is None and self._world.is_with_others
 
     def offer(self, rank: int, parts: list[Any]) -> exchange.Values:
-        """Exchange a list with the present workers, and return the lists by rank.
+        """All-gather a list among the surviving workers, before or after a training; return the lists by rank.
 
         Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
         """
@@ -93,10 +93,13 @@ class Collectives:
         return self.before.offer(parts, self._role.job)
 
     def collect(self, name: str, value: Any, *, source: int | None, combine: Combine | None = None) -> list[Any]:
-        """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
+        """Implement a gather, or a broadcast from `source`; the transport depends on where the script is.
 
         Returns the values of all ranks, or a list of one value if that is all the caller needs. In a training, that may
         be the result of `combine`.
+
+        The cases are: code that sees a world size of 1, a rank that this worker simulates, a training batch, and code
+        outside of batches. In the last case, the value of a failed rank is substituted, with a warning.
         """
         place = self._world.place
         if place is Place.ALONE:
@@ -133,7 +136,9 @@ class Collectives:
         return self._for_all_ranks(call, values or {rank: value})
 
     def _meet_in_early_loop(self) -> None:
-        """Wait for the other workers in a loop before the first training, in which each has the batches of all ranks.
+        """Run a barrier in place of a collective in an undivided evaluation before the first training.
+
+        Each worker has the batches of all ranks there.
 
         No values are needed. But a script may count on the wait, as when rank 0 then writes what the others look for.
         """
@@ -171,10 +176,11 @@ class Collectives:
         return [value if rank == own_rank else detached for rank in range(self._world.size)]
 
     def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
-        """Check that a collective's result with a missing rank doesn't control the training, as by an early stop.
+        """Check that a collective's result with a missing rank doesn't affect control flow, as by an early stop.
 
-        With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
-        warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
+        With `is_true`, no rank is missing, and it is only recorded whether the ranks' `values` differ. Otherwise a
+        substitute was used, and this may warn or raise NotElastic; see `Steering`. `call` names the collective and its
+        line.
         """
         loop = self._world.loop
         caller = calling_frame()
@@ -208,7 +214,7 @@ class Collectives:
         return self.before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return a value for every rank; the values of present ranks stand in for the missing ones, with a warning.
+        """Return a value for every rank; a missing rank gets a copy of a surviving rank's, with a warning.
 
         Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
         """

@@ -78,16 +78,16 @@ def _drops_last(loader: Any) -> bool:
 
 
 def limit_by_batches(loader: Any, workers: int) -> int | None:
-    """Return how many batches an epoch has if Accelerate drops some, or else None. It deals out whole batches."""
+    """Return an epoch's number of batches if Accelerate's batch sharding drops some; otherwise None."""
     if not _drops_last(loader):
         return None
     return _limit(loader, len(BatchSamplerShard(loader.batch_sampler, workers)), workers)
 
 
 def limit_by_samples(loader: Any, workers: int) -> int | None:
-    """Return how many batches an epoch has if some are dropped behind a `DistributedSampler`, or else None.
+    """Return an epoch's number of batches if `drop_last` with a `DistributedSampler` drops some; otherwise None.
 
-    That sampler deals out samples, not batches.
+    That sampler distributes samples, not batches.
     """
     if not _drops_last(loader):
         return None

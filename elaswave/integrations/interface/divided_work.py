@@ -33,6 +33,9 @@ def rank_for_part(world: World, evaluations: ScriptEvaluations, name: str) -> in
     """Return the rank whose part of some work this worker does; None if it does all parts.
 
     All workers call this. `name` is what the script has called.
+
+    An example is `split_between_processes`. The work is split only if every rank has a worker, or if a lost part would
+    be redone.
     """
     if divides_early_work(world):
         return evaluations.begin_early_share()
@@ -63,7 +66,10 @@ def rank_for_loop(world: World, evaluations: ScriptEvaluations, name: str) -> in
 
 
 def divides_loop(world: World) -> bool:
-    """Return whether a loop that begins here gets one rank's batches. A new worker does as the others have done."""
+    """Return whether a loop over a loader that begins here gets only one rank's shard of the data.
+
+    It does if every rank has a worker that reaches this line. A worker that replays does as the others have done.
+    """
     if world.place is not Place.OUTSIDE:
         return False
     if (loop := world.loop) is not None:
@@ -78,7 +84,7 @@ def divides_loop(world: World) -> bool:
 
 
 def divides_early_work(world: World) -> bool:
-    """Return whether this is a place before the first training at which the workers of all ranks can meet."""
+    """Return whether the ranks can split work before the first training: all their workers run on one node."""
     has_all = arrival.has_one_node() and arrival.launched_workers() == world.job_size
     can_meet = world.collectives.can_meet_outside
     is_before = can_meet and world.interim_membership is None and arrival.first_folder() is not None
@@ -110,7 +116,11 @@ def _begin_parts(world: World, name: str) -> None:
 
 
 def _is_part_repeated(world: World) -> bool:
-    """Return whether a failed worker's part is done again: by whoever computes its batch, or by its replacement."""
+    """Return whether a rank's part of some work here would be redone if its worker failed.
+
+    It would be redone by whoever recomputes the batch, or by the worker's replacement. Outside of batches, a true
+    answer also marks the start of an evaluation.
+    """
     loop = world.loop
     if world.place is Place.BATCH:
         is_in_work = loop is None or world.imitated is not None or not loop.collectives.is_between_batches
@@ -122,7 +132,7 @@ def _is_part_repeated(world: World) -> bool:
 
 
 def _meet_and_check_ranks(world: World, name: str) -> bool:
-    """Meet the other workers, and return whether each rank has exactly one."""
+    """Run a barrier at the call `name`, and return whether each rank has exactly one worker."""
     if world.place is Place.BATCH:
         return world.barriers.meet_in_batch()
     if not world.is_with_others:

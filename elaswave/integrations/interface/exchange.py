@@ -139,7 +139,7 @@ def _device() -> torch.device:
 
 
 def were_others_divided(loop: Loop) -> bool:
-    """Return, in a replay, whether the other workers divided the following evaluation among their ranks.
+    """Return, in a replay, whether the other workers sharded the following evaluation's data by rank.
 
     They did while every rank had a worker. A recorded collective tells it also where a rank has failed since the last
     step.
@@ -211,6 +211,7 @@ def in_training(
         ranks.snapshots.sample_at(call)
 
     def attempt() -> list[Any]:
+        """Try the all-gather once; with `combine` and all ranks present, reduce the tensor slice by slice."""
         activity = f"calls {call.partition(' ')[0]}"
         main_restart.before_meeting(loop, activity)
         ranks.sharded.before_collective()
@@ -263,7 +264,7 @@ def have_all_come(loop: Loop, name: str, rank: Callable[[], int], size: int) -> 
 
 
 def _meet_workers(loop: Loop, activity: str, value: Callable[[], Any]) -> list[Any]:
-    """Gather a JSON value of each worker that has the state. The list is empty if the step will be offered again."""
+    """All-gather a JSON value among the workers that have the training state; empty if the step is aborted."""
 
     def meet() -> list[Any]:
         main_restart.before_meeting(loop, activity)
@@ -338,7 +339,7 @@ class BeforeTraining:
         return {rank: states.from_text(text, _device()) for rank, text in texts.items()} or None
 
     def offer(self, parts: list[Any], job: Job | None) -> Values:
-        """Exchange a list through files, and return the lists by rank; see `Collectives.offer`.
+        """All-gather a list through files in the run folder, and return the lists by rank; see `Collectives.offer`.
 
         These lists have a size limit of their own, so that they leave room for the script's collectives.
         """
@@ -371,7 +372,7 @@ class BeforeTraining:
         return range(first, first + int(hidden_variables.get("LOCAL_WORLD_SIZE", "1")))
 
     def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> dict[int, str]:
-        """Write this rank's file for a collective, wait for those of `ranks`, and return their texts.
+        """Gather through files: write this rank's `text`, wait for the files of `ranks`, and return their texts.
 
         Once the training has begun, a call that the initial workers have not made gets none.
         """

@@ -42,7 +42,7 @@ def follow_framework(
     replays_batches: bool = True,
     runs_ahead: bool = False,
 ) -> None:
-    """Declare that the next loop is a framework's, and that the job keeps all of that framework's state.
+    """Configure the job's next loop for a framework that drives it, and whose whole state the job has registered.
 
     Args:
         kind: the loop's world size, and the rules for its data.

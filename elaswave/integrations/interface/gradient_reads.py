@@ -40,6 +40,7 @@ def watching_gradient_reads(on_read: Callable[[torch.Tensor | None], None]) -> I
     thread = threading.get_ident()
 
     def read(parameter: nn.Parameter) -> torch.Tensor | None:
+        """Return `parameter.grad`, and report the read unless autograd, the compiler or another thread makes it."""
         gradient = plain.__get__(parameter)
         if torch.compiler.is_compiling() or torch._C._current_graph_task_id() >= 0:
             return gradient

@@ -203,7 +203,7 @@ def _take_unused_job(job: Job, seed: int | None) -> Job:
 
 
 def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
-    """Raise `difference` if an unedited script can still fall back to its own processes; otherwise log it as a warning.
+    """Raise `difference` if an unedited script can still fall back to plain, inelastic processes; otherwise warn.
 
     `difference` says why the result may differ from the stock framework's. That is no reason to end a run, so a run
     that `is_resumed` from a checkpoint only gets the warning.
@@ -256,7 +256,7 @@ default_group = DefaultGroup(world, role, has_framework=_has_framework)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:
-    """Return the given job, or else join a new one and hold it open, as no `with` block of the script does that.
+    """Return the given job, or else join a new one and keep it open, as no `with` block of the script does that.
 
     All workers end such a held job together when their scripts end, or by `release_job`.
     """
@@ -374,7 +374,7 @@ def _one_loader_at_a_time(*, everywhere: bool) -> Iterator[None]:
 
 
 def _let_main_go_first(begun: Path, run: Path) -> None:
-    """Wait a limited time until the main worker holds the lock, which the file `begun` tells.
+    """Wait a limited time until the main worker has taken the data preparation's lock and created the file `begun`.
 
     Otherwise two processes would do the block as the main worker.
     """

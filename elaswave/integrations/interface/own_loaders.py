@@ -104,7 +104,7 @@ def _shallow_copy(thing: Any) -> Any:
 def loader_of_job(
     own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], None], *, repeats: bool, group_size: int = 1
 ) -> Any:
-    """Return the loader for the job's loop, given the one that the script has made for its `own` rank.
+    """Return a loader that reads every rank's own loader, given the one that the script has made for its `own` rank.
 
     That is a loader over `RankData`; but `own` itself for a stream that is the same on all ranks, which then take turns
     in it. With `repeats`, a stream starts over when it ends. `group_size` ranks get the same batch.
@@ -157,7 +157,7 @@ def _is_new_worker() -> bool:
 
 
 def _may_be_overwritten() -> bool:
-    """Return whether a loader that the script makes now may get the attributes of another rank's.
+    """Return whether a state transfer or a resume may overwrite a new loader's attributes with another rank's.
 
     A new worker and a resumed run get all values that the script has made since its first loop began.
     """

@@ -39,6 +39,7 @@ class PeerUnpickler(pickle.Unpickler):
     """An unpickler for plain values, errors, and torch's records, such as a checkpoint's plans. It imports nothing."""
 
     def find_class(self, module: str, name: str, /) -> Any:
+        """Return an already imported global if it is on the allowlist; otherwise raise NotElastic."""
         if (module, name) == ("torch.storage", "_load_from_bytes"):
             return _load_storage
         definition = getattr(sys.modules.get(module), "__dict__", {}).get(name)

@@ -250,9 +250,10 @@ class RankGroup(_AnyGroup):
         return f"dist.{operation}" if call is None else call.name
 
     def _of_all(self, operation: str, value: Any, combine: Combine | None = None) -> list[Any]:
-        """Gather a value from each member.
+        """All-gather a value among the group's members, and return the values in rank order.
 
-        If the caller is to `combine` them, the list may have only the result, or the value of a worker with all data.
+        If the caller will reduce them with `combine`, the list may contain only the result, or only the value of a
+        worker that has evaluated all data. `_Unfitting` is raised where a framework's buffers expect more values.
         """
         name = self._begin(operation)
         if self._ranks is not None:
@@ -266,7 +267,7 @@ class RankGroup(_AnyGroup):
         return values
 
     def _of_some(self, name: str, value: Any, ranks: list[int]) -> list[Any]:
-        """Return the values of a subgroup's members, from a gather in which each rank names its own group."""
+        """All-gather within a subgroup: all ranks send their group and value, and the members' are picked."""
         if not self._world.subgroups.exist:
             return [value]
         self._world.subgroups.check()
@@ -303,6 +304,7 @@ class RankGroup(_AnyGroup):
         return in_slices(tensor, of_all)
 
     def _reduced(self, operation: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
+        """All-reduce a tensor by gathering the members' tensors and reducing them locally; a large one in slices."""
         if self.size() > 1 and (tensor.is_sparse or (tensor.is_floating_point() and tensor.itemsize == 1)):
             raise NotElastic("a collective", f"dist.{operation}", "has a sparse or float8 tensor", "convert it first")
 
@@ -314,7 +316,7 @@ class RankGroup(_AnyGroup):
         return combine(self._of_all(operation, tensor.detach(), combine))
 
     def _gathered(self, operation: str, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Gather a tensor from each member; raise `_Unfitting` if `run_collective` is to join uneven parts."""
+        """All-gather a tensor; if the sizes differ, warn, or raise `_Unfitting` so that `run_collective` joins them."""
         parts = self._of_all(operation, tensor.detach())
         takes_uneven_parts = present.call is not None and present.call.takes_uneven_parts
         is_filled_up = _may_have_smaller_batch(self._world) and all(part.numel() for part in parts)
@@ -370,12 +372,14 @@ class RankGroup(_AnyGroup):
         return self.all_gather_single(output if is_root else input.new_empty(self.size() * input.numel()), input)
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> dist.Work:
+        """Scatter by broadcasting the root's whole list, from which each rank takes its part."""
         # In a guess or a replay, this rank's own parts stand in for the root's.
         local_parts = inputs[0] if inputs else [torch.zeros_like(outputs[0])] * self.size()
         parts = self._of_root("scatter", _detached(local_parts), opts.rootRank)
         return _filled(outputs, [self._for_this_rank(outputs[0], parts)])
 
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> dist.Work:
+        """Reduce-scatter by gathering the lists of all ranks, and reducing this rank's part of each."""
         inputs_by_rank = self._of_all("reduce_scatter", _detached(inputs[0]))
         parts = [self._for_this_rank(outputs[0], rank_inputs) for rank_inputs in inputs_by_rank]
         return _filled(outputs, [_reduced("reduce_scatter", parts, opts)])
@@ -388,6 +392,7 @@ class RankGroup(_AnyGroup):
         return _filled(outputs, [self._for_this_rank(*pair) for pair in zip(outputs, inputs_by_rank, strict=True)])
 
     def all_to_all_single(self, output: Any, input: Any, out_sizes: Any, in_sizes: Any, opts: Any = None) -> dist.Work:
+        """Split both tensors into one part for each rank, and exchange the parts with `alltoall`."""
         size = self.size()
         outputs = output.detach().split(out_sizes or [len(output) // size] * size)
         self.alltoall(outputs, input.split(in_sizes or [len(input) // size] * size))
@@ -418,6 +423,7 @@ class RankGroup(_AnyGroup):
         return completed_work([])
 
     def monitored_barrier(self, *_: Any, **__: Any) -> None:
+        """Run a plain barrier outside of batches; elsewhere, gather a dummy value from all ranks."""
         if self._world.place is Place.OUTSIDE:
             self.barrier()
         else:
@@ -459,6 +465,7 @@ class RankGroup(_AnyGroup):
         *_: Any,
         **options: Any,
     ) -> None:
+        """Scatter objects without pickling: broadcast the source's whole list, and take this rank's entry."""
         local_objects = copy_of(self._checked([*(scatter_object_input_list or [None] * self.size())]))
         scatter_object_output_list[0] = self._of_root("scatter_object_list", local_objects, self._root(src, options))[
             self.rank()

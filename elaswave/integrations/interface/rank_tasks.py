@@ -28,7 +28,11 @@ LAST_HAS_FAILED = (
 
 
 def claim_last_task(world: "World", role: Role) -> bool:
-    """Return whether this worker is to do the last rank's work. The main worker does it if a rank is missing."""
+    """Answer `is_last_process`: whether this is the last rank, or the main worker if a rank is missing.
+
+    Where no replacement would redo the work that follows, the call is recorded, so that the user is warned if the last
+    rank fails.
+    """
     place = world.place
     if place is Place.ALONE or (place is Place.OUTSIDE and not world.is_complete):
         return role.claim_main_task()
@@ -71,14 +75,17 @@ class RankTasks:
         self._open_in_step = -1  # the step among whose batches a task began; the workers don't meet there
 
     def note(self, worker_ids: Sequence[str], warning: str, witness_ids: Sequence[str] = ()) -> None:
-        """Record that these workers begin a task. If one fails, the first surviving witness logs `warning`."""
+        """Record that these workers begin rank-specific work; if one fails, one of `witness_ids` warns."""
         self._witness_ids = witness_ids
         if not self.are_open:
             self.on_open()
         self._workers_by_warning.setdefault(warning, set()).update(worker_ids)
 
     def note_all(self, loop: Loop | None, membership: InterimMembership | None, warning: str) -> None:
-        """Record that all workers begin a task, unless this worker is only catching up with the others."""
+        """Record that each worker begins rank-specific work, with the `warning` to log if one of them fails.
+
+        A worker that is only replaying records nothing.
+        """
         if loop is not None and not loop.is_catching_up:
             self.note(loop.workers.ids, warning, loop.workers.ids)
             self._open_in_step = loop.member.step if loop.status.is_computing else -1
@@ -90,21 +97,21 @@ class RankTasks:
         return bool(self._workers_by_warning)
 
     def review_in(self, loop: Loop) -> None:
-        """At the start of a batch, warn of tasks whose worker has failed, unless a task began in this very step."""
+        """At the start of a batch, warn of rank-specific work whose worker has failed, unless it began in this step."""
         if loop.member.step != self._open_in_step:
             view = loop.member.client.newest_view
             reporter_id = next(filter(view.member, self._witness_ids or loop.workers.ids), None)
             self._review(view, tells=reporter_id == loop.workers.own_id)
 
     def review_at_exit(self, membership: InterimMembership) -> None:
-        """At the script's end, wait for the other workers, and warn of tasks whose worker has failed."""
+        """At the script's end, run a barrier, and warn of rank-specific work whose worker has failed."""
         if self.are_open and membership.has_state:
             with suppress(DeadlineExceeded):
                 main_tasks.meetings(membership).barrier()
             self._review(membership.client.newest_view, tells=main_tasks.takes_lead(membership))
 
     def _review(self, view: View, *, tells: bool) -> None:
-        """Clear the tasks, as all workers have met. With `tells`, first warn of those whose worker has failed."""
+        """Forget the recorded rank-specific work. With `tells`, first warn of work whose worker has failed."""
         for warning, worker_ids in self._workers_by_warning.items():
             if tells and any(has_failed(worker_id, view) for worker_id in worker_ids):
                 worker_log.warning(warning)

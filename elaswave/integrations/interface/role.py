@@ -60,7 +60,7 @@ class Role:
     def is_in_extra_batch(self) -> bool:
         """Whether the script's loop body is running an extra time, such as for a failed worker's batch.
 
-        What it changes in the script's variables will be put back.
+        What it changes in the script's variables will be restored.
         """
         return (loop := self._loop()) is not None and loop.script.will_put_back
 
@@ -88,7 +88,11 @@ class Role:
         return successor.Answer(self.is_main())
 
     def is_main(self) -> bool:
-        """Return whether this is the main worker, as far as it knows."""
+        """Return whether this is the main worker (rank 0, which logs and saves), without communicating.
+
+        The answer is false in code that runs again or will be discarded, so that nothing is written twice. If the role
+        has moved to this worker after a failure, the takeover callback runs here.
+        """
         if self.is_in_extra_batch:
             return False  # so that these lines print and write nothing
         if (loop := self._loop()) is not None and (loop.status.step_is_abandoned or loop.status.is_silent):
@@ -102,10 +106,10 @@ class Role:
         return self._is_main or self._acts_as_main
 
     def claim_main_task(self, *, do_all_wait: bool = True) -> bool:
-        """Return whether this worker is to do what follows for all, such as logging or saving.
+        """Return whether this is the main worker, for code such as `if is_main_process: save()`.
 
-        Another worker waits, and gets false only when the main worker has done the task. Without `do_all_wait`, only
-        the worker that is next in line waits.
+        The other workers block here until the main worker has finished that section, so that one of them can redo it if
+        the main worker fails. Without `do_all_wait`, only the worker that is next in line blocks.
         """
         self.is_main()  # for its side effect: it updates the role, and may run the takeover callback
         main_tasks.claim(do_all_wait=do_all_wait)

@@ -68,7 +68,7 @@ class Runtime:
     # -- steps -------------------------------------------------------------------------------------------------
 
     def pause_between_rounds(self, step: Step, **options: bool) -> None:
-        """Let a step yield a pause wherever each rank would be between two of its batches; see `is_pause`.
+        """Make a step yield a marker between two gradient accumulation substeps; see `is_pause`.
 
         The framework calls its hooks there. All workers get equally many pauses, whichever batches they compute.
         The `options` are those of `RoundHooks`.
@@ -119,7 +119,7 @@ class Runtime:
         return self._loop.assignment.is_own
 
     def batch_of_own_rank(self, step: Step) -> Any:
-        """Return a copy of this rank's next batch if the present one only checks another worker; else `NO_BATCH`."""
+        """Return a copy of this rank's next batch if the current one only rechecks another worker; else `NO_BATCH`."""
         loop = self._loop
         is_check = loop.ranks.are_own and loop.status.is_computing and not (loop.replay.is_on or self.is_own_batch)
         number = loop.assignment.first_left if is_check else None

@@ -31,9 +31,10 @@ class ScriptEvaluations:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """Show a world of one process in this context, where the script has data that ranks would have divided.
+        """Report a world size of 1 in this context, in which this worker evaluates the data of all ranks.
 
-        The script may reduce its results later, so whether it has gathered them here is noted.
+        The script may reduce its results later, which would count each sample several times. So whether it has gathered
+        them here is recorded.
         """
         mark = object()
         self._world.open_evaluations.add(mark)
@@ -70,7 +71,7 @@ class ScriptEvaluations:
         return 0 if successor.is_successor() else exchange.launched_rank()
 
     def begin_share(self) -> None:
-        """Note that each rank begins its own share of an evaluation."""
+        """Record that each rank begins to evaluate its own shard of the data, for the collectives that follow."""
         self.begin_batch()
         self.has_shares = True
         if self._world.loop is None and (membership := self._world.interim_membership) is not None:
@@ -92,9 +93,10 @@ class ScriptEvaluations:
             self._collectives.is_in_share = False
 
     def begin_batch(self) -> None:
-        """Note that a training batch begins, and forget earlier evaluations.
+        """Reset what was recorded about earlier evaluations, as a training batch begins.
 
-        An iterator over an evaluation's batches may have been left open.
+        An iterator over an evaluation's batches may have been left open. This also warns of rank-specific work that a
+        failure has lost, and checks the script's subgroups.
         """
         self.has_shares = self._collectives.has_divided_loop = False
         self._collectives.is_in_share = False

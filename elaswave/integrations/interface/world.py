@@ -64,6 +64,7 @@ class World:
     """
 
     def __init__(self, role: Role) -> None:
+        """Create the objects that implement a script's collectives, barriers and subgroups."""
         self.tasks = rank_tasks.RankTasks()
         self._role = role
         self.resumed_size = 0
@@ -170,9 +171,9 @@ class World:
 
     @property
     def place(self) -> Place:
-        """The kind of place that the script is at, which decides its rank and how its collectives are served.
+        """Where the script is, which decides its rank and how its collectives run.
 
-        That is in code that sees a single process, in a batch, or outside of batches.
+        `ALONE` is code that sees a world size of 1, `BATCH` is the computation of a batch, and `OUTSIDE` is the rest.
         """
         if self.is_shown_alone or self.is_in_child or self.job_size == 1:
             return Place.ALONE
@@ -211,7 +212,11 @@ class World:
 
     @property
     def rank(self) -> int:
-        """This worker's rank at the present place in the script, as far as it knows without waiting."""
+        """The rank that the script sees at this line, without communicating.
+
+        Outside of batches the main worker is rank 0. In a batch it is the rank that the batch belongs to, which after a
+        failure may not be this worker's own.
+        """
         place = self.place
         if place is Place.OUTSIDE:
             return self.rank_outside(is_main=self._role.is_main())
@@ -239,7 +244,7 @@ class World:
             torch.compiler.reset()
 
     def view_and_ids(self) -> tuple[View, str, str] | None:
-        """Return the view, this worker's id and the main worker's id; None before this worker has trained."""
+        """Return the membership view, and the ids of this worker and the main one; None before it has trained."""
         if (loop := self.loop) is not None and loop.member.view is not None:
             return loop.member.view, loop.workers.own_id, loop.status.main_id
         if (membership := self.interim_membership) is not None and membership.has_state:

@@ -141,6 +141,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
 
     @wraps(plain_init)
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
+        """Substitute the elastic strategy and one worker's devices where they apply, then run the real constructor."""
         has_one_device = strategy == "auto" and num_nodes == 1 and _count_of(devices) == 1 and devices != "auto"
         if launched.has_launcher() or launched.unedited_script:
             adopt_timeout(getattr(strategy, "_timeout", None))

@@ -102,7 +102,7 @@ class Epoch:
         return is_distributed and has_sampler and is_in_order and not self._trainer.overfit_batches
 
     def corrections(self, size_changes: Sequence[str]) -> Corrections:
-        """Return the rules for this data that differ from earlier releases, with the notices for a resumed run."""
+        """Return how the handling of this data differs from earlier releases, as notices for a run resumed from one."""
         has_short_step = not self.is_stream and bool((self._rounds or 0) % self._accumulate)
         limit = self._trainer.limit_train_batches
         is_limited = isinstance(limit, int) or limit != 1.0

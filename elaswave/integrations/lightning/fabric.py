@@ -231,6 +231,7 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
             return given
 
         def of_present_rank() -> DataLoader:
+            """Return the script's loader with the distributed sampler of the rank that is being loaded for."""
             if is_divided:
                 return RankShare(given, world.rank % world.size, world.size).loader
             sampler = sampler_of_present_rank(given)

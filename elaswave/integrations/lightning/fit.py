@@ -1,6 +1,6 @@
 """Begins, resumes and ends the job's loops for a `fit` of Lightning's Trainer.
 
-The job begins behind the sanity check, where Lightning asks for the training data. It begins before that check if the
+The job begins after the sanity check, where Lightning asks for the training data. It begins before that check if the
 check needs the job: for a sharded model, and on several nodes, where each worker would compute it for all ranks.
 
 `estimated_stepping_batches` in `setup` is answered before a checkpoint is read, by one more call of `train_dataloader`.
@@ -97,9 +97,10 @@ class Fit:
             self._until_teardown.enter_context(shadowed(self._trainer, accumulate_grad_batches=size.accumulation))
 
     def prepare_loading(self, *, has_ranks: bool) -> None:
-        """Load data as in a new run, where it sees the rank if `has_ranks`.
+        """Wrap `train_dataloader`, so that it can be called again for other ranks if `has_ranks`.
 
-        A script's `setup` may have the loader made, as by `estimated_stepping_batches`, before a checkpoint is read.
+        This is the setting of a new run. A script's `setup` may have the loader made, as by
+        `estimated_stepping_batches`, before a checkpoint is read.
         """
         self._hook = hook_of(self._trainer)
         self._strategy.loader_hook = self._hook if has_ranks else None
@@ -108,7 +109,10 @@ class Fit:
         self._until_teardown.enter_context(shadowed(source, dataloader=make_loader))
 
     def resume_loading(self, position: Any, *, has_ranks: bool) -> None:
-        """Load data as the run did that is resumed at `position`, and replace a loader that was made otherwise."""
+        """Adopt the data loading mode (per rank or not) of the run that is resumed at `position`.
+
+        A loader that Lightning has already made is rebuilt if the mode or the step size has changed.
+        """
         strategy = self._strategy
         was_by_rank = strategy.loader_hook is not None
         is_by_rank = has_ranks and checkpointing.may_load_by_rank(
@@ -127,7 +131,7 @@ class Fit:
             launched.role.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
 
     def begin(self, rows: DirectRows) -> None:
-        """Let the fit loop enter the job when it sets up its data, or enter at once if the sanity check needs that."""
+        """Arrange when the workers rendezvous in `fit`: after Lightning's sanity check if possible, or else at once."""
         trainer = self._trainer
         fit = trainer.fit_loop
         self._follows_sanity_check = self._can_follow_sanity_check()
@@ -152,7 +156,7 @@ class Fit:
             )
 
     def _can_follow_sanity_check(self) -> bool:
-        """Return whether the job can begin behind the sanity check. A resumed run keeps the order of its journal."""
+        """Return whether the job can begin after Lightning's sanity check. A resumed run keeps its original order."""
         module = self._trainer.lightning_module
         if self._strategy.is_sharded or any(map(is_sharded, module.parameters())) or launched.world.job_in_training:
             return False
@@ -175,7 +179,7 @@ class Fit:
             launched.role.tell(AHEAD_OF_CHECK)
 
     def _enter_job(self, rows: DirectRows) -> None:
-        """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
+        """Register the module, optimizers and Trainer's progress with the job, and await the first step.
 
         A new worker then has the state of the others, and continues where they are.
         """

@@ -158,9 +158,10 @@ class DirectRows:
         return assigned(self, _is_awaited=True)
 
     def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
-        """Pass a row to a logger's original `plain_log`; the main worker flushes it, and the others keep a copy.
+        """Call a logger's original `log_metrics`; the main worker flushes, and the others buffer a copy for a takeover.
 
-        No copy is kept of a row of this worker's own batch, of an awaited one, or in a step that isn't logged.
+        No copy is needed of metrics from `training_step`, of those that a successor waits for, or in a step that isn't
+        logged.
         """
         is_main = update_role()
         is_of_own_batch = self._trainer.lightning_module._current_fx_name == "training_step"
@@ -171,9 +172,9 @@ class DirectRows:
             _write_through(logger)
 
     def end_batches(self) -> None:
-        """Log the kept rows on the main worker, and set them aside on the others, after a step's batches.
+        """After a step's batches, log the buffered metrics on the main worker; the others keep them for a step.
 
-        The main worker has kept rows, too, if it began the step with a batch that it only checks.
+        The main worker has buffered some, too, if it began the step by rechecking another worker's batch.
         """
         while self._kept and role.is_main():
             logger, metrics, step = self._kept.popleft()
@@ -185,9 +186,9 @@ class DirectRows:
         self._earlier.clear()
 
     def log_kept(self) -> None:
-        """Log the kept rows when this worker has become the main one, except those that are written already.
+        """Log the buffered metrics when this worker has become the main one, except those that are written already.
 
-        Only a CSV file tells which rows the failed worker has written.
+        Only a CSV file tells which of them the failed worker has written.
         """
         rows = [*self._earlier, *self._kept]
         self._earlier.clear()
@@ -212,6 +213,7 @@ def _write_through(logger: Any) -> None:
 
 
 def _csv_rows(logger: Any) -> list[dict[str, str]]:
+    """Return the rows that a `CSVLogger` has written to its file; none for other loggers."""
     if not (isinstance(logger, CSVLogger) and (path := Path(logger.log_dir, CSV_FILE)).is_file()):
         return []
     with path.open(newline="") as file:

@@ -45,6 +45,7 @@ class Progress:
     """
 
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
+        """Set up the state, and note whether the script has checkpoint hooks, which taking the state would call."""
         self._trainer = trainer
         self._monitors = trainer.strategy.by_ranks.monitors
         self._is_sharded = is_sharded  # sharded weights can't be recognized by their address, and no hook swaps them
@@ -75,7 +76,7 @@ class Progress:
         return {"inside": True, "loops": loops, COUNTS_BATCHES_KEY: True} | self._monitors.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
+        """Load the epoch counters and callback states of another Trainer; the batch counters follow in `resume`."""
         self.before_loading()
         if not state["inside"]:
             return
@@ -176,7 +177,7 @@ class Progress:
                 raise WorkersDiffer("checkpoint", name, f"differs between workers: {why}")
 
     def reopen_last_epoch(self) -> None:
-        """Take back the last epoch's end from a finished training's state, as this Trainer is about to run that end."""
+        """Mark the last epoch of a loaded, finished training as unfinished, as this Trainer is about to end it."""
         epochs = self._trainer.fit_loop.epoch_progress
         saved = self._pending_loop_state.get("epoch_progress", {}).get("current")
         if saved and saved["processed"] == saved["started"] == epochs.current.started:

@@ -95,7 +95,11 @@ def _logged_outside(validation: Validation) -> Logged:
 
 
 def _logged_in_training(validation: Validation, job: Job) -> Logged:
-    """Run a validation within a training, and return what it has logged. A replay takes that from the journal."""
+    """Run a validation during `fit`, and return what rank 0 has logged.
+
+    The workers share it, and record the result in the replay journal. A worker that is still catching up runs it
+    locally for its side effects, and takes the recorded result if there is one.
+    """
     if validation.is_sanity_check:
         with catching_up.unrecorded(job):
             if catching_up.is_catching_up(job) and not role.is_successor:
@@ -114,7 +118,7 @@ def _logged_in_training(validation: Validation, job: Job) -> Logged:
 
 
 def _compute(validation: Validation, rounds: Rounds) -> Logged:
-    """Run a validation for all ranks, adopt rank 0's buffers, and return what rank 0 has logged."""
+    """Run a validation for all ranks, adopt rank 0's buffers, run deferred saves, and return what rank 0 has logged."""
     validation.rounds = rounds
     results = rounds.compute_next(validation)
     local_logged = (
@@ -132,7 +136,7 @@ def _compute(validation: Validation, rounds: Rounds) -> Logged:
 def _adopt_buffers(module: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> None:
     """Give a module the buffers of rank 0, as DDP broadcasts them before the next batch.
 
-    The job has put back each worker's own buffers.
+    The job has restored each worker's own buffers.
     """
     local_buffers = dict(module.named_buffers())
     for name, value in buffers.items():

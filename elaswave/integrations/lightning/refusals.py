@@ -17,6 +17,7 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
 
 
 def refuse_inelastic_options(trainer: Any, module: Any) -> None:
+    """Raise NotElastic for the first option of the Trainer or the module that an elastic job doesn't support."""
     for kind, remedy in REFUSED_CALLBACKS.items():
         if any(isinstance(callback, kind) for callback in trainer.callbacks):
             raise NotElastic("Trainer(callbacks=...)", kind.__name__, "is not elastic", remedy)

@@ -192,6 +192,8 @@ class ShardedTrainerStrategy(TrainerStrategy):
         """Write a checkpoint with all workers, as a folder of shards or as one file with the unsharded weights.
 
         Within a validation by ranks, that waits until the validation's results are final.
+
+        Within a step's batches, it waits until the gradients are summed.
         """
         if self._mesh is None:
             super().save_checkpoint(checkpoint, filepath, storage_options)
@@ -228,6 +230,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
             self._load_weights = partial(load_by_shard, self._checkpoint_folder, module, {"model": module})
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Load the optimizers from a checkpoint's folder of shards, or from the states in its single file."""
         if self._checkpoint_folder is not None:
             load_by_shard(self._checkpoint_folder, self.lightning_module, self._optimizers_by_key())
         for optimizer, state in zip(self.optimizers, checkpoint[OPTIMIZERS], strict=False):
@@ -238,7 +241,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
 
 
 class RepeatingStepLoader(StepLoader):
-    """A `StepLoader` that puts the Trainer back to where a step began, if the job offers that step again."""
+    """A `StepLoader` that rolls the Trainer back to a step's start, if the job repeats that step."""
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         """Begin as `StepLoader` does, and let the fit loop end through `_end_fit`, which may repeat the last steps."""
@@ -246,7 +249,7 @@ class RepeatingStepLoader(StepLoader):
         self._number_of_first = self._first_step and self._first_step.number
         # By step number, the Trainer's state at the start of the last two steps.
         self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()
-        self._undone: int | None = None  # the step whose changes were put back since the Trainer last ran
+        self._undone: int | None = None  # the step whose changes were rolled back since the Trainer last ran
         progress.before_loading = self._undo_next_step
         fit = self._strategy.trainer.fit_loop
         fit.on_run_end = partial(self._end_fit, fit)
@@ -269,7 +272,7 @@ class RepeatingStepLoader(StepLoader):
         return step
 
     def _put_back(self, step: Step) -> bool:
-        """Put the Trainer back to the beginning of a step if it has begun that before, and return whether it has."""
+        """Roll the Trainer back to the start of a step if it has begun that step before, and return whether it has."""
         if step.number not in self._beginnings:
             return False
         assert self._progress is not None
@@ -277,7 +280,7 @@ class RepeatingStepLoader(StepLoader):
         return True
 
     def _undo_next_step(self) -> None:
-        """Put back what a failed step has changed in Lightning's objects, before a new worker gets their values.
+        """Roll back what a failed step has changed in Lightning's objects, before a new worker gets their values.
 
         That happens only once, as this worker may then take another rank, with the states of that rank's metrics.
         """
@@ -287,7 +290,7 @@ class RepeatingStepLoader(StepLoader):
             self._undone = number
 
     def _undo_if_abandoned(self) -> None:
-        """Put back an abandoned step whose code has ended, also if a recovery in its midst has done so before."""
+        """Roll back an aborted step whose code has ended, even if a recovery in its midst has done so before."""
         if self._strategy.runtime.step_is_abandoned:
             self._undone = None
             self._undo_next_step()
@@ -361,6 +364,7 @@ def _owners_in(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _model_among(owners: Owners) -> torch.nn.Module:
+    """Return the only module among a sharded checkpoint's objects; raise NotElastic unless there is exactly one."""
     models = [owner for owner in owners.values() if isinstance(owner, torch.nn.Module)]
     if len(models) != 1:
         reason = "has one model"

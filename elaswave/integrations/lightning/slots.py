@@ -61,6 +61,7 @@ class Slots:
     """
 
     def __init__(self, trainer: Any, runtime: Runtime, ranks: int, log: StepLog, rows: DirectRows) -> None:
+        """Set up the per-step state. A slot is one iteration of Lightning's loop, or one accumulation substep."""
         self._trainer = trainer
         self._epoch_loop = trainer.fit_loop.epoch_loop
         self._optimizer_progress = self._epoch_loop.automatic_optimization.optim_progress
@@ -84,15 +85,15 @@ class Slots:
         self.after_batches = list[Callable[[], None]]()
         self._hooks = {name for _, name in hooks_of_script(trainer, BATCH_START, BATCH_END, "optimizer_step")}
         self._has_batch_hooks = bool(self._hooks & {BATCH_START, BATCH_END})
-        self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks behind the update
+        self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks after the update
         if BATCH_END in self._hooks:
             catching_up.hold(self._runtime.job, "training_step's outputs", self._outputs)
         self._is_only_for_hooks = False  # the slot has this rank's batch, but another one is computed first
         self._has_zeroed = False  # Lightning has counted a call of `zero_grad` in this pass
-        self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
+        self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or after the closure
 
     def install(self, until_teardown: ExitStack) -> None:
-        """Let the iterations of the Trainer's loop compute whole slots until the teardown."""
+        """Patch the Trainer's loop until the teardown, so that each iteration computes the job's batches."""
         loop = self._epoch_loop
         until_teardown.enter_context(shadowed(loop, advance=partial(self._advance, loop.advance)))
         until_teardown.enter_context(
@@ -121,7 +122,7 @@ class Slots:
         return self.step is not None and not self._is_summed
 
     def rewind(self, loop_state: dict[str, Any]) -> None:
-        """Set the counters in the fit loop's state to the step's start, if that step doesn't count yet.
+        """Reset the counters in a saved fit loop's state to the step's start, if that step is not complete yet.
 
         That is so within the step's batches, and after an error that has come before the update.
         """
@@ -142,7 +143,10 @@ class Slots:
     # -- as the loader -----------------------------------------------------------------------------------------
 
     def batches_of(self, step: Step, *, ends_data: bool) -> Iterator[Any]:
-        """Begin a step, and yield a batch for each of its slots. `ends_data`: a loader without a length ends here."""
+        """Begin an optimizer step, and yield a batch to Lightning's loop for each accumulation substep (slot).
+
+        `ends_data` says that a loader without a length ends with this step.
+        """
         if (accumulate := self._trainer.accumulate_grad_batches) != self._num_slots:
             reason = f"was {self._num_slots} when the training began, and a run keeps the size of its steps"
             raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, "call `fit` anew for another size")
@@ -177,7 +181,10 @@ class Slots:
             trainer.val_check_batch = math.inf
 
     def _begin_pass(self) -> None:
-        """Begin a pass over the step's batches, and fetch this worker's first one."""
+        """Start iterating over the step's batches, and fetch this worker's first.
+
+        This happens again if the optimizer calls its closure more than once.
+        """
         self._is_summed = False
         self._has_zeroed = False
         self._batches = iter(self.step)
@@ -189,7 +196,11 @@ class Slots:
         return shadowed(self._trainer.lightning_module, _current_fx_name=None)
 
     def _batch_of_slot(self) -> Any:
-        """Return the batch for the loop's next iteration; an already computed one if this worker has none there."""
+        """Return the batch for the next iteration of Lightning's loop, and patch its transfer to the device.
+
+        A worker that has no batch in this accumulation substep gets an already computed one, only for the hooks. A
+        batch that is transferred here isn't transferred again by the loop.
+        """
         trainer = self._trainer
         self._has_further_slot = False
         self._number_of_result = None
@@ -211,7 +222,11 @@ class Slots:
         return batch
 
     def _open_round(self, transfer: Callable[..., Any], batch: Any, **options: Any) -> Any:
-        """Replace `batch_to_device`: transfer the batch, and treat all code up to the closure as the round's hooks."""
+        """Transfer a batch in place of `batch_to_device`, and start watching the hooks that run before the closure.
+
+        Hooks such as `on_train_batch_start` don't run for a batch taken over from a failed worker. So it is reported if
+        they change the batch or the module, or read `.grad`.
+        """
         self._phase.close()
         module = self._trainer.lightning_module
         with telling_of_gradient_reads(module, *TRANSFER):
@@ -244,7 +259,10 @@ class Slots:
     # -- as the closure ----------------------------------------------------------------------------------------
 
     def _closure_of_slot(self, kwargs: OrderedDict, optimizer: Any, batch_idx: int) -> Closure:
-        """Return the closure that computes a slot. This replaces `_make_closure`, which makes that of each batch."""
+        """Return the closure for one accumulation substep (slot), in place of Lightning's `_make_closure`.
+
+        The closure of the step's last substep also reduces the gradients over the workers.
+        """
         if self._first_batch is NO_BATCH:
             self._first_batch = kwargs["batch"]
         self._has_further_slot = self._epoch_loop._should_accumulate()
@@ -257,7 +275,7 @@ class Slots:
         return self._index - self._epoch_loop.batch_idx
 
     def _accumulate(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
-        """Compute the batches of a slot that isn't the last, and return the slot's result and its loss."""
+        """Compute this worker's batches of an accumulation substep before the last; return its result and its loss."""
         self._compute_up_to_pause(batch, optimizer)
         update_role()
         if self._has_batch_hooks:
@@ -269,7 +287,7 @@ class Slots:
         return self._result, self._result.loss
 
     def _finish_pass(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
-        """Compute all remaining batches and sum the gradients; return the slot's result, and the mean loss of all.
+        """Compute the step's remaining batches and reduce the gradients; return the closure's result and the mean loss.
 
         An optimizer that calls its closure again, as LBFGS does, gets a further pass over the whole step.
         """
@@ -295,7 +313,10 @@ class Slots:
         return self._result, torch.tensor(step.means.get("loss", math.nan), device=self._trainer.strategy.root_device)
 
     def _compute_up_to_pause(self, batch: Any, optimizer: Any) -> None:
-        """End the hooks before the closure, and compute the slot's `batch` and those that follow it directly."""
+        """Run forward and backward for this worker's batches, up to the end of the current accumulation substep.
+
+        These are `batch` and any that it has taken over from failed workers.
+        """
         with self._outside_of_hooks():
             self._phase.close()
         update_role()
@@ -306,7 +327,7 @@ class Slots:
             self._compute(self._on_device(self._next_batch, self._distance - 1), optimizer)
 
     def _take_batch(self) -> bool:
-        """Take the job's next batch, and return False if the step pauses or has summed the gradients instead."""
+        """Fetch this worker's next batch; return False at the end of an accumulation substep, or of the whole step."""
         with self._counters_kept(), self._outside_of_hooks():  # a sharded recovery restores the step's first counters
             batch = next(self._batches, NO_BATCH)
         self._is_summed = batch is NO_BATCH
@@ -314,7 +335,10 @@ class Slots:
         return self._next_batch is not NO_BATCH
 
     def _compute(self, batch: Any, optimizer: Any) -> None:
-        """Run Lightning's own closure for the job's batch, with the counters that its rank has there."""
+        """Run Lightning's own closure (forward and backward) for a batch, with the `batch_idx` that it has on its rank.
+
+        The result of this worker's own batch is kept for `on_train_batch_end`.
+        """
         loop = self._epoch_loop
         optimization = loop.automatic_optimization
         self._next_batch = NO_BATCH

@@ -33,6 +33,7 @@ class StepLoader:
     """The training loader that a Trainer sees: a batch for each of a step's `Slots`, epoch by epoch."""
 
     def __init__(self, strategy: "TrainerStrategy", given: Any) -> None:
+        """Choose the loader that the job reads, given the script's training loader, and work out an epoch's length."""
         self._of_rank = of_present_rank(strategy.trainer, given)
         limit = strategy.trainer.limit_train_batches
         hook = strategy.loader_hook
@@ -74,7 +75,7 @@ class StepLoader:
         return _EpochIterator(self._batches_of_epoch())
 
     def _batches_of_epoch(self) -> Iterator[Any]:
-        """Yield the batches of one epoch."""
+        """Yield a batch for each accumulation substep of the job's steps, until the epoch or the training ends."""
         if self._first_step is None:
             self._strategy.end_epoch()
         assert self._progress is not None

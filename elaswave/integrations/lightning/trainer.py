@@ -387,6 +387,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         is_outdated = world.is_replacing and "optimizer_states" in checkpoint  # made before this worker got the state
 
         def write() -> None:
+            """Save the checkpoint, refreshed if it is outdated; an unfinished step is left out of its counters."""
             if is_outdated:
                 with world.barriers.skipped():
                     checkpoint.update(self.trainer._checkpoint_connector.dump_checkpoint(weights_only=False))

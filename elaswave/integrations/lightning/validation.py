@@ -40,6 +40,7 @@ class RankLoaders:
         self._made = dict[int, DataLoader]()
 
     def of(self, rank: int) -> DataLoader:
+        """Return a rank's validation loader, and create it at the first call."""
         if rank not in self._made:
             self._made[rank] = self._make(rank)
             setattr(self._made[rank], OF_RANKS, self)

@@ -102,6 +102,7 @@ class Validation:
     """
 
     def __init__(self, loop: Any) -> None:
+        """Wrap Lightning's evaluation `loop`, so that it can be run for any rank, and repeated."""
         self._evaluation_loop = loop
         self._trainer = loop.trainer
         self.module = loop.trainer.lightning_module
@@ -126,9 +127,9 @@ class Validation:
             write()
 
     def meet_successor(self) -> None:
-        """Hand the state to the main worker's successor, if its tasks need one; at most once in a validation.
+        """Hand the state to the process that replaces a failed main worker, if one needs it; once in a validation.
 
-        The successor then runs this validation for real, beside the survivors.
+        That process then runs this validation for real, beside the survivors.
         """
         if self._may_meet_successor:
             self._may_meet_successor = False
@@ -220,7 +221,7 @@ class Validation:
 
     @contextmanager
     def _keeping(self, rows: list[Any]) -> Iterator[None]:
-        """Collect the loggers' rows in `rows` in this context; the loggers get them when the round counts."""
+        """Buffer the calls of `log_metrics` in `rows` in this context, until the validation's results are final."""
         loggers = self._trainer.loggers
 
         def keep(metrics: Mapping[str, Any], step: int | None = None) -> None:
@@ -228,6 +229,7 @@ class Validation:
                 rows.append([dict(metrics), step])
 
         def keep_for(index: int, log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
+            """Buffer a direct call of a logger's `log_metrics`; pass it on at once if it can't be sent to others."""
             if more or not states.is_storable(metrics):  # such as an image
                 log(metrics, step, **more)
             else:
@@ -292,6 +294,7 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
 
     @torch.inference_mode()  # the script may have made tensors in that mode
     def put_back() -> None:
+        """Restore the snapshots and the batch counters, and warn of a value that was too large to restore."""
         for undo in undos:
             undo.put_back()
             for path in undo.too_large()[:1]:

@@ -103,7 +103,7 @@ class RankStream(Stream, IterableDataset):
         raise NotImplementedError("its batches are read by number")
 
     def get(self, position: BatchPosition) -> Any:
-        """Return the batch at a position; None behind the end of its loader's data.
+        """Return the batch at a position; None after the end of its loader's data.
 
         Every few steps this also queues that loader's state for the other workers, which read on from it after a
         failure.
@@ -122,7 +122,7 @@ class RankStream(Stream, IterableDataset):
         return self._batches[position]
 
     def _offer(self, rank: int, count: int, text: str) -> None:
-        """Queue a loader's state for the next reports, unless it is too large to share; then warn once.
+        """Queue a loader's state to be sent to the other workers, unless it is too large; then warn once.
 
         `text` is the state of the loader of `rank` after `count` batches.
         """
@@ -152,7 +152,7 @@ class RankStream(Stream, IterableDataset):
         return self.bookmarks.get(str(rank), (0, None))
 
     def _reader_at(self, rank: int, count: int) -> Reader:
-        """Return the reader of a rank after `count` batches, opening it at its bookmark if needed."""
+        """Return a rank's loader after `count` batches; if needed, reopen it at its last shared state."""
         reader = self._readers.get(rank)
         if reader is None or reader.batches_read > count:
             reader = self._readers[rank] = Reader(self._build(rank, self.num_loaders), self._bookmark_of(rank))
@@ -188,7 +188,7 @@ class RankStream(Stream, IterableDataset):
         return pieces or None
 
     def learn(self, reports: Sequence[Any]) -> None:
-        """Add the pieces that all workers have reported to the bookmarks."""
+        """Add the chunks of loader states that all workers have sent, and stop sending states that are complete."""
         self._arriving = set()
         for report in filter(None, reports):
             for rank, fields in report.items():
@@ -208,7 +208,7 @@ class RankStream(Stream, IterableDataset):
         return "" if piece.batches_read > count else None
 
     def _add_piece(self, rank: str, piece: Piece) -> None:
-        """Append a reported piece to what has arrived of a loader's state; the last one makes it the rank's bookmark.
+        """Append a received chunk to a loader's serialized state; the last chunk makes that the rank's resume point.
 
         A piece that doesn't continue that text is ignored.
         """

@@ -175,7 +175,7 @@ class Trainer(PlainTrainer):
         return RankStream(build, self._batches_per_step)
 
     def _keep(self, job: Job) -> None:
-        """Give the job the model, optimizers, schedulers and this trainer, whose states a new worker must get."""
+        """Register the model, optimizers, schedulers and this trainer with the job, as the state for a new worker."""
         (model,) = self.model_parts
         _keep_buffers_plain(model)
         has_experts = any(isinstance(module, MoE) for module in model.modules())

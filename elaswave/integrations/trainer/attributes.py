@@ -1,4 +1,4 @@
-"""Replaces attributes of a trainer for a while, and puts back what a repeated batch has counted there."""
+"""Replaces attributes of a trainer for a while, and restores what a repeated batch has counted there."""
 
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -82,6 +82,7 @@ def _is_unfinished(checkpoint: Path) -> bool:
 
 
 def _lacks_state(checkpoint: Path) -> bool:
+    """Return whether a checkpoint's `trainer_state.json` is missing or truncated."""
     try:
         json.loads((checkpoint / TRAINER_STATE_NAME).read_bytes())
     except (FileNotFoundError, ValueError):

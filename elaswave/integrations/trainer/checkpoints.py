@@ -100,6 +100,7 @@ class Checkpoints:
         self._update_scales()
 
         def save_checkpoint() -> dict[str, Any]:
+            """Write the Trainer's files, and return the fields of its state that saving sets, for the other workers."""
             self.update_role()
             with shadowed(self.trainer, save_model=lambda *_, **__: None) if has_model else nullcontext():
                 self._write_checkpoint(model, trial)

@@ -43,7 +43,7 @@ class EpochData:
         self.limit = data_parallel.limit_by_batches(self.loader, self.data_ranks) if is_known else None
 
     def as_counted(self, own: Any) -> Any:
-        """Wrap the rank's `own` loader, so that its length is a rank's batches per epoch, from which steps follow."""
+        """Wrap this rank's loader, so that `len` gives a rank's batches per epoch, which set the number of steps."""
         if (data := rank_data_of(self.loader)) is not None:
             rounds = data.length
         else:
@@ -62,7 +62,7 @@ class EpochData:
             sampler.initial_seed = args.seed
 
     def corrections(self, args: Any, kept_size: Sequence[int] | None) -> Corrections:
-        """Return the rules for this data that differ from earlier releases, with the notices for a resumed run."""
+        """Return how the handling of this data differs from earlier releases, as notices for a run resumed from one."""
         changes = [] if self.limit is None else [f"{data_parallel.DROPS_ROUND}, so the training may have fewer steps"]
         if self._workers > 1 and not args.average_tokens_across_devices:
             changes.append(OWN_TOKENS)

@@ -73,11 +73,13 @@ def evaluate(
 def _evaluate(
     trainer: Any, job: Job | None, dataloader: Any, plain_loop: PlainLoop, generation: Generation | None
 ) -> Any:
+    """Evaluate: shared among the workers and journaled between training steps, and otherwise without the job."""
     if job is None or not Runtime(job).is_between_batches:
         return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     output = None
 
     def evaluate_together() -> list[Any]:
+        """Evaluate with all workers, after updating any generation servers; return the output and TRL's metrics."""
         nonlocal output
         weights = partial(unsharded_weights, trainer, job) if generation else nullcontext
         with ExitStack() as stack:
@@ -145,6 +147,7 @@ class _Evaluation:
         generation: Generation | None,
         weights: Callable[[], Any] = nullcontext,
     ) -> None:
+        """Set up an evaluation that takes one batch of every rank at a time; `job` is None outside of a training."""
         args = trainer.args
         self._trainer = trainer
         self._weights = weights
@@ -185,7 +188,7 @@ class _Evaluation:
         return _HookWithRanks(hook, self._rounds) if launched.unedited_script else hook
 
     def _predict_round(self, model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
-        """Return the losses, logits and labels of all ranks in the next round. This replaces `prediction_step`."""
+        """Replace `prediction_step`: compute every rank's next batch, and return their losses, logits and labels."""
         trainer = self._trainer
         self._predict = lambda batch: self._plain_predict(model, batch, loss_only, ignore_keys=ignore_keys)
         if trainer.args.batch_eval_metrics and self._rounds.may_be_abandoned and not self._computed:

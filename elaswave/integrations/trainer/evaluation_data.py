@@ -64,6 +64,7 @@ class RoundLoader:
     """
 
     def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
+        """Unwrap the Trainer's evaluation loader, advance its epoch, and draw the sample indices of every rank."""
         self._given = given
         given = checked_whole_of(given)
         self._is_prepared = is_prepared(given)
@@ -84,6 +85,7 @@ class RoundLoader:
         return getattr(vars(self).get("_given"), name)
 
     def __len__(self) -> int:
+        """Return the number of batches that each rank evaluates."""
         if self._indices is not None:
             return len(self._indices[0])
         rounds = len(self._loader) / (self._rounds.ranks if self._is_divided_stream else 1)
@@ -123,7 +125,7 @@ class RoundLoader:
                 vars(self._given).update(end_of_dataloader=self.end_of_dataloader, remainder=self.remainder)
 
     def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData, None, None]:
-        """Yield the rounds of an indexed data set, given the batches of indices of each rank."""
+        """Yield one batch for every rank at a time from a map-style data set, given each rank's sample indices."""
         if not by_rank[0]:
             return
         loader = self._loader
@@ -152,7 +154,10 @@ class RoundLoader:
                 yield RoundData(partial(batch_of, cache(load), first), remainder, first + ranks == len(batches))
 
     def _of_rank_loaders(self) -> Iterator[RoundData]:
-        """Yield the rounds of a loader with its own iteration and a `DistributedSampler`. Each worker reads all."""
+        """Yield one batch for every rank at a time, from copies of a custom loader with each rank's sampler.
+
+        Each worker reads the data of all ranks.
+        """
         ranks = self._rounds.ranks
         loaders = (_loader_of_rank(self._loader, rank, ranks) for rank in range(ranks))
         by_rank = [
@@ -162,7 +167,10 @@ class RoundLoader:
             yield RoundData(lambda rank, batches=batches: copy.deepcopy(batches[rank]))
 
     def _of_stream(self) -> Iterator[RoundData]:
-        """Yield the rounds of a stream, divided as Accelerate would. Every worker reads the whole stream."""
+        """Yield one batch for every rank at a time from iterable data, divided as Accelerate would.
+
+        Every worker reads the whole stream.
+        """
         loader = self._loader
         ranks = self._rounds.ranks
         if not self._is_prepared and _has_distributed_sampler(loader):
@@ -217,7 +225,7 @@ def _with_last_marked(rounds: Iterator[RoundData]) -> Generator[RoundData, None,
 def rounds_of_samples(
     samples: Iterable[Any], batch_size: int, ranks: int, *, fills_batches: bool
 ) -> Iterator[tuple[list[list[Any]], int]]:
-    """Divide a stream's samples into rounds; yield each rank's samples, and the round's number of new samples.
+    """Cut a stream into rounds of one batch per rank; yield the ranks' samples, and how many of them aren't padding.
 
     The last round is filled up by repeating the stream's first samples. With `fills_batches` its batches are full, as
     with `IterableDatasetShard`; otherwise they are only of equal size.

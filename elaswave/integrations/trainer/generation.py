@@ -59,6 +59,7 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
 
     @functools.wraps(plain_generate)
     def generate(*args: Any, **options: Any) -> Any:
+        """Gather the weights and generate; raise NotElastic where not all workers would call this together."""
         if _is_gathered_by_script(model):
             return plain_generate(*args, **options | {"synced_gpus": False})
         if (

@@ -35,6 +35,7 @@ def drop_repeated_hooks() -> None:
 
     @wraps(enable)
     def enable_once(model: Any) -> None:
+        """Call `enable_input_require_grads`, and remove the hooks that it adds if they only repeat earlier ones."""
         earlier = getattr(model, "_require_grads_hooks", [])
         enable(model)
         added = model._require_grads_hooks

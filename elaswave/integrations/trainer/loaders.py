@@ -85,6 +85,7 @@ class EvaluationLoader(DataLoaderShard):
         return super().__len__() if is_divided else len(whole_of(self))
 
     def __iter__(self) -> Generator[Any, None, None]:
+        """Yield this rank's shard of the batches; where the ranks can't split the loop, warn and yield all batches."""
         rank = divided_work.rank_for_loop(world, evaluations, "the loop over an evaluation loader")
         if rank is None:
             if world.imitated is not None and world.is_loading:
@@ -164,7 +165,7 @@ class Preparation:
             return _as(DispatchedLoader, _as(RankLoader, self._prepare(loader, *args, **more)))
 
     def _with_batches_of_ranks(self, loader: Any) -> Any:
-        """Return the loader whose batches go to the ranks in turn; with `split_batches`, these are parts of its own."""
+        """Return a loader of per-rank batches: with `split_batches` one with smaller batches, else the given one."""
         ranks = world.job_size // self._group_size
         if not self._config.split_batches or ranks == 1:
             return loader

@@ -29,6 +29,7 @@ class StepMetrics:
     """Collects the metrics of TRL's trainers over a step's batches, so that every worker ends up with rank 0's."""
 
     def __init__(self, trainer: Any, step: Step) -> None:
+        """Set aside the metrics and the token count that the trainer has collected before this step."""
         self._trainer = trainer
         self._step = step
         self._lists = metric_lists(trainer)

@@ -83,6 +83,7 @@ class Progress:
     """
 
     def __init__(self, trainer: Any, sharded_models: Container[torch.nn.Module] | None = None) -> None:
+        """Set up the state, and clear what an earlier training has left in the Trainer."""
         self._trainer = trainer
         self._is_sharded = sharded_models is not None
         self._other_modules = OtherModules(trainer, sharded_models or ())
@@ -120,7 +121,7 @@ class Progress:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Give the Trainer the counters, log, callbacks' states and other models of a `state_dict`.
 
-        Before the first step, the sums behind its mean losses wait for `resume`, as the Trainer resets them.
+        Before the first step, the sums for its mean losses wait for `resume`, as the Trainer resets them.
         """
         trainer = self._trainer
         saved_state = state_text.loads(state["trainer"])
@@ -156,6 +157,7 @@ class Progress:
             torch.save(states, checkpoint / OTHER_MODELS_FILE)
 
     def load_other_models(self, checkpoint: str | None) -> None:
+        """Load the Trainer's other models, such as a reference model, if the checkpoint contains them."""
         if checkpoint is not None and (path := Path(checkpoint, OTHER_MODELS_FILE)).is_file():
             states = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
             for name, module in other_modules(self._trainer).items():

@@ -59,7 +59,7 @@ class SampledSteps(TrainerSteps):
         self._own_rank = 0
 
     def sample(self, step: Step) -> None:
-        """Sample the batches of all ranks together with the other workers; a replay leaves that out."""
+        """Run the script's `get_batch_samples` for all ranks, and keep the results; a replay leaves that out."""
         runtime = self._runtime
         if self._counts_tokens_ahead:
             self._counts = runtime.count_first(step, lambda batch: [None, self._tokens_ahead(batch)])
@@ -111,7 +111,7 @@ class _Sampling:
         return mark_attributes(self.trainer)
 
     def compute(self, rank: int, before_work: BeforeWork) -> tuple[Any, ...]:
-        """Sample a rank's batches, and return the fields of its `RankSamples`."""
+        """Call `get_batch_samples` on a rank's batches; return its edits, item count and assigned attributes."""
         trainer = self.trainer
         device = trainer.args.device
         num_batches = len(self.step.batches)
@@ -143,10 +143,11 @@ class _Sampling:
             loader.end_of_dataloader = has_ended
 
     def _without_count_of_filler(self, *, has_filler: bool) -> AbstractContextManager[None]:
-        """Let the Trainer count no items in the rank's last batch, if that only fills an epoch's last round."""
+        """Return a context in which `num_items_in_batch` ignores the rank's last batch, if that is only padding."""
         count = self.trainer._get_num_items_in_batch
 
         def count_others(batches: Sequence[Any], *rest: Any, **more: Any) -> Any:
+            """Count the items of the batches, with all labels of the last one masked out."""
             *others, filler = batches
             if isinstance(filler, Mapping):
                 labelled = (key for key in LABELS if isinstance(filler.get(key), torch.Tensor))

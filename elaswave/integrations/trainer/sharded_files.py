@@ -143,6 +143,7 @@ class ShardedFiles:
         has_weights = is_wanted or has_adapters(self._trainer.model)
 
         def write_checkpoint() -> None:
+            """Write the Trainer's files into a folder marked as unfinished, without a placeholder for the weights."""
             self._job.member.ownership.confirm()
             mark_unfinished(folder, self._job.member.checkpoints.run)
             with assigned(args, save_total_limit=args.save_total_limit):  # `write_scheduler` clears it
@@ -171,6 +172,7 @@ class ShardedFiles:
         best = trainer.state.best_model_checkpoint
 
         def remove_older() -> None:
+            """Delete leftovers of interrupted saves, and the checkpoints beyond `save_total_limit`."""
             remove_unfinished(folder)
             self._job.member.ownership.confirm()
             if limit:

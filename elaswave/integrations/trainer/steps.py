@@ -78,6 +78,7 @@ class TrainerSteps:
     """
 
     def __init__(self, trainer: Any, job: Job, workers: int) -> None:
+        """Read the sizes of a step and of the model-parallel groups from the Trainer."""
         offer_module(trainer.model)  # for `compute_loss`, and as `model_wrapped`
         self._trainer = trainer
         self._job = job
@@ -183,7 +184,7 @@ class TrainerSteps:
             return state.num_input_tokens_seen
 
     def _show_tokens(self) -> None:
-        """Set the Trainer's count of tokens to what all ranks have seen before the present round."""
+        """Set `num_input_tokens_seen` to what all ranks have seen before the current accumulation substep."""
         first = self._runtime.batch_in_step // self.ranks * self.ranks if self._counts_tokens_ahead else 0
         earlier = sum(self._counts[number][1] for number in range(first) if number in self._counts)  # a replay has none
         self._trainer.state.num_input_tokens_seen = self._tokens_before + earlier * self._tensor_size
@@ -195,10 +196,10 @@ class TrainerSteps:
 
     @contextmanager
     def _without_futile_backward(self) -> Iterator[None]:
-        """End a batch before its backward pass, if it is computed only for the values of its collectives.
+        """Skip a batch's backward pass in this context, if the batch runs only to learn the inputs of its collectives.
 
         TRL gathers metrics in every batch, so a job that lacks a rank would otherwise compute each step twice. A
-        batch that only fills the last round needs its backward pass for the collectives there, but with a loss of 0.
+        padding batch at the end of an epoch needs its backward pass for the collectives there, but with a loss of 0.
         """
         runtime = self._runtime
         if not (runtime.only_gathers_values or runtime.is_in_filler):

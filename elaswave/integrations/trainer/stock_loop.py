@@ -117,7 +117,7 @@ class StockStep:
         return [None] * self.computation.substeps_in(self.step), None
 
     def _compute_round(self, *_: Any) -> torch.Tensor:
-        """Replace `training_step`: compute batches until hooks are due, or the step's gradients are summed."""
+        """Replace `training_step`: compute this worker's batches until hooks are due, or to the step's end."""
         vars(self.trainer.control).update(self._deferred_stops)
         gradient_state = self.trainer.accelerator.gradient_state
         is_last = gradient_state.sync_gradients
@@ -133,9 +133,10 @@ class StockStep:
         vars(control).update(dict.fromkeys(STOPS, False))
         return control
 
-    # -- behind the update -------------------------------------------------------------------------------------
+    # -- after the update --------------------------------------------------------------------------------------
 
     def _note_norm(self, *args: Any, **more: Any) -> Any:
+        """Replace `_get_grad_norm`: return the norm, and keep it for logging. A replacement gets a recorded one."""
         norm = catching_up.logged_norm(self.job, self.trainer._get_grad_norm(*args, **more))
         self.progress.last_update = norm, None
         return norm

@@ -91,6 +91,7 @@ class ServerPool:
     def __init__(
         self, base_url: str, group_port: int, start_timeout_s: float, weights: Weights | None = None, end_token: int = 0
     ) -> None:
+        """Create a `Server` for each comma-separated URL in `base_url`, without connecting to any yet."""
         self._servers = [
             Server(url, group_port and group_port + number) for number, url in enumerate(urls_in(base_url))
         ]
@@ -143,6 +144,7 @@ class ServerPool:
             return _placeholder_completions(prompts, count, self._end_token)
 
         def ask() -> dict[str, Any]:
+            """Split the prompts among this worker's servers, and join their answers."""
             assert self._weights is not None
             parts = max(1, min(len(prompts), len(self._assigned_servers())))
             ends = [len(prompts) * number // parts for number in range(parts + 1)]

@@ -168,6 +168,7 @@ class Rollouts(TrainerSteps):
 
     @contextmanager
     def training(self) -> Iterator[None]:
+        """Patch the trainer's generation methods in this context, and attach its vLLM servers to the job."""
         if self.ranks > 1:
             role.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
         serving = nullcontext() if self._servers is None else self._servers.serving(self._job)
@@ -291,6 +292,7 @@ class ScoredRollouts(Rollouts):
     """
 
     def __init__(self, trainer: Any, job: Job, schedule: Schedule, checkpoint: str | None) -> None:
+        """Set up the steps, and raise NotElastic for data or arguments that need batches to be computed together."""
         super().__init__(trainer, job, schedule)
         self._saved_rollouts = Path(checkpoint, ROLLOUTS_FOLDER) if checkpoint else None
         self._current: tuple[Step, GenerationUse] | None = None
@@ -328,7 +330,7 @@ class ScoredRollouts(Rollouts):
             return trainer.get_train_dataloader()
 
     def _end_step(self, step: Step) -> float:
-        """Return the step's loss; where each batch has a part of that, turn the means over batches into sums first."""
+        """Return the step's loss; if several batches each have a part of it, rescale it and the gradients to sums."""
         num_parts = self.schedule.repeats if self._generates_by_step else 1
         if num_parts > 1:
             self._runtime.scale_gradients(num_parts)
@@ -362,7 +364,7 @@ class ScoredRollouts(Rollouts):
         return len(inputs), int(tokens)
 
     def _generate(self, inputs: Any) -> Any:
-        """Return the scored completions for the present batch, and generate them only if none are kept.
+        """Return the scored completions for the current batch from the job's cache, and generate them on a miss.
 
         This replaces `_generate_and_score_completions`.
         """

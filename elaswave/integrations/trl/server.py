@@ -188,6 +188,7 @@ class Server:
         """
 
         def work(session: Session) -> Any:
+            """Run `question`, and check the name of the server's weights before and after it."""
             client = copy.copy(self._query_client) if self._query_client else Client(self.url, session)
             self._query_client = client
             client.session = session
@@ -259,6 +260,7 @@ class Server:
         self._sent_name = name
 
     def _disconnect(self) -> None:
+        """Close the communicator through which weights are sent to this server, if there is one."""
         if self._weights_client is not None:
             atexit.unregister(self._weights_client.close_communicator)
             self._weights_client.close_communicator()
@@ -314,6 +316,7 @@ def _sender_lock(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Ite
 
 
 def _open_lock(url: str) -> int:
+    """Open the lock file for a server's URL in the run folder, and return its descriptor."""
     folder = current_run_folder()
     if folder is None:
         raise FileNotFoundError("a single process has no run folder")

@@ -58,6 +58,7 @@ class Rounds:
     """
 
     def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
+        """Set up the ranks of an evaluation, and seed it: in a training from the step, and otherwise at random."""
         self._as_sent = as_sent
         self._loop = loop = None if job is None else loop_of(job)
         self._partners = 1 if loop is None else loop.assignment.partners
@@ -143,9 +144,11 @@ class Rounds:
             member.communicator.announce_progress()
 
     def compute_next(self, work: Round) -> list[Any] | None:
-        """Compute the next round, and return the results of all ranks.
+        """Compute the next evaluation batch of every rank (a round), and return the results by rank.
 
-        Returns None if a worker of a sharded model has failed, and the step is abandoned.
+        If a worker computes several ranks in turn, their collectives first return guessed values. The round is then
+        undone and repeated with what is known, until the results are final. Returns None if a worker of a sharded model
+        has failed, and the step is abandoned.
         """
         self._number += 1
         self._outside.find_main()  # before the mark, as a new main worker loads another state here
@@ -205,9 +208,10 @@ class Rounds:
                 yield
 
     def _try_round_outside_training(self, work: Round, knowledge: Knowledge) -> list[Report]:
-        """Make one pass over a round outside of a training, and return the reports of all ranks.
+        """Try once to compute an evaluation batch of every rank, outside of a training; return the ranks' reports.
 
-        The list is empty if the workers have given up sharing the evaluation during the pass.
+        If each rank has a worker, this one computes only its own batch, and otherwise all in turn. The list is empty if
+        the workers have given up sharing the evaluation meanwhile.
         """
         outside = self._outside
         if not outside.are_real:
@@ -216,9 +220,11 @@ class Rounds:
         return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]
 
     def _try_round_in_training(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
-        """Make one pass over a round together with the job's workers, and return the reports of all ranks.
+        """Try once to compute an evaluation batch of every rank, divided among the workers; return the ranks' reports.
 
-        The list is empty if a failure has left some ranks with exchanged values, and others without.
+        While every rank has a worker, collectives in the batches are real. Otherwise they are answered from
+        `knowledge`, the values of earlier tries. The list is empty if a failure has left some ranks with exchanged
+        values, and others without.
         """
         complete_view = self._view_with_all_ranks(loop)
         shared_ranks = share_list(loop, range(self.ranks))
@@ -238,7 +244,7 @@ class Rounds:
         return reports if all(exchanged) or not any(entry[0] for entry in shared_ranks.collected) else []
 
     def _view_with_all_ranks(self, loop: Loop) -> object | None:
-        """Return the view in which all workers begin the pass, or None if a rank has no worker in it.
+        """Return the current membership view if every rank has a worker in it; otherwise None.
 
         The workers agree on it, as after a recovery some may have left their batches already.
         """
@@ -257,6 +263,7 @@ class Rounds:
         attempt = self._present = Attempt(self._global_rank_of(rank), self._world_size, Knowledge())
 
         def gather(name: str, value: Any) -> list[Any]:
+            """Gather a value from all ranks; once a peer has failed, return guessed values instead."""
             # Connections reuse their buffers outside of inference mode.
             with torch.inference_mode(False), torch.no_grad():
                 values = None if attempt.calls else exchange(name, value)

@@ -128,7 +128,7 @@ class OutsideRanks:
             _restart_if_asked(world.collectives.offer(self.rank, GIVES_UP))
 
     def find_main(self) -> None:
-        """Update this worker's rank after a training, once the workers have given up sharing.
+        """Update this worker's rank after a training, once a failure or the like has ended the shared evaluation.
 
         If the main worker has failed, the next worker becomes rank 0, or a successor gets the state.
         """

@@ -121,9 +121,9 @@ class SharedOutputs:
 
     @contextmanager
     def for_batch(self, batch: Any) -> Iterator[None]:
-        """Share the modules' forward passes in this context, in which the loop processes its latest batch.
+        """Patch the modules' `forward` in this context, so that it may return an output computed by another worker.
 
-        `batch` is that batch on the device.
+        The evaluation loop processes its latest batch in the context. `batch` is that batch on the device.
         """
         self._batch = batch
         self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._batch_number}

@@ -1,6 +1,6 @@
 """The route of a batch from a prepared loader to the script's loop, and whether a repeated batch leaves a trace on it.
 
-A route is safe if each part of it is one of these. Anything else may count the batches where they can't be put back.
+A route is safe if each part of it is one of these. Anything else may count the batches where they can't be restored.
 
 - At its end, a `for` statement.
 - Generators that pass batches on with `yield from`, or with a `for` that `generator_loops` accepts.
@@ -182,7 +182,7 @@ def _is_asking(askers: Askers, thing: Any) -> bool:
 
 
 def _wrapping_iterators_among(candidates: list[Any], askers: Askers) -> Links:
-    """Pick the iterators between the loader and the script's loop, and check that each can pass a batch on twice.
+    """Pick the iterators that wrap the loader in the script's loop, and check that each can repeat a batch.
 
     All other objects are removed from `candidates`, as the references to the iterators are counted.
     """
@@ -211,7 +211,11 @@ def _wrapping_iterators_among(candidates: list[Any], askers: Askers) -> Links:
 
 
 def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
-    """Return the asking generators, the innermost first, each followed by the C iterators that wrap it."""
+    """Return the chain of iterators from the loader to the script's `for`, picked from the objects in `candidates`.
+
+    It contains the generators that are fetching the batch, the innermost first, each followed by the C iterators that
+    wrap it, such as `enumerate`.
+    """
     generators = {id(iterator.gi_frame): iterator for iterator in candidates if _is_asking(askers, iterator)}
     natives = [iterator for iterator in candidates if type(iterator) is not GeneratorType]
     wrappers = grouped(
@@ -236,6 +240,6 @@ def _sources_of(holder: Any, depth: int = _HOLDERS_DEPTH) -> Iterable[Any]:
 
 def _keeps_nothing(link: Any) -> bool:
     """Return whether an iterator is of a kind that keeps nothing of the batches that pass through it."""
-    if type(link) is map:  # its function runs within the script's loop, so what that changes is put back
+    if type(link) is map:  # its function runs within the script's loop, so what that changes is restored
         return any(type(part) is tuple and len(part) == 1 for part in get_referents(link))
     return type(link) in (GeneratorType, itertools.chain)

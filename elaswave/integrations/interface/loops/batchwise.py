@@ -85,6 +85,7 @@ class BatchwiseTraining:
         fallback_seed: int = 0,
         group_size: int = 1,
     ) -> None:
+        """Set up the state for the script's loops over prepared loaders; the class's docstring explains the fields."""
         world.subgroups.has_script_loop = True
         self.job = job
         self.group_size = group_size
@@ -160,7 +161,7 @@ class BatchwiseTraining:
         return 1 / (self._step._pass.summed_rounds if self._is_weighed else self.accumulate)
 
     def enter_for_evaluation(self, loader: DataLoader) -> None:
-        """Enter the job with an empty loop, if a sharded model is evaluated before its training.
+        """Make the workers rendezvous by an empty training loop, if a sharded model is evaluated before its training.
 
         Its forward pass needs all workers, so they have to meet first.
         """
@@ -213,7 +214,7 @@ class BatchwiseTraining:
             script_loop.release_trap()
 
     def _cancel_step(self) -> None:
-        """Treat the present step as not begun, if the script leaves its loop before the first backward pass."""
+        """Cancel the current step, if the script leaves its loop before the step's first backward pass."""
         if self._step is not None and self._is_step_untouched:
             loop = loop_of(self.job)
             loop.carried_gradients.hide()
@@ -221,7 +222,7 @@ class BatchwiseTraining:
             loop.take_back_pass()
 
     def _commit_at_exit(self, epoch: Epoch) -> None:
-        """Commit a sharded model's step as soon as the script leaves its loop after the step's batches.
+        """Commit a sharded model's step as soon as the script leaves its loop after the step's last backward pass.
 
         The ranks may have to restart from this step, and then run all that follows their loop.
         """
@@ -306,9 +307,9 @@ class BatchwiseTraining:
             loop.script.is_batchwise = False
 
     def _stand_in(self, loader: DataLoader) -> Iterator[Any]:
-        """Yield one batch without effect to a loop that has no steps left, so that the loop's body runs once.
+        """Yield one dummy batch to a training loop that has no steps left, and then restore the script's variables.
 
-        The script may use the variables of that body later.
+        The loop's body must run once, as later code may use the variables that it defines.
         """
         loop = loop_of(self.job)
         self.is_step_complete = False
@@ -447,7 +448,10 @@ class BatchwiseTraining:
         self._advance()
 
     def _advance(self) -> None:
-        """End the present batch and fetch this worker's next one; if there is none, the step is complete or skipped."""
+        """End the current batch and fetch this worker's next one; if there is none, the step is complete or skipped.
+
+        A skipped step drops its gradients. At the step's end, gradients carried over from earlier steps are added.
+        """
         assert self._step is not None
         self._awaits_backward = False
         self._is_step_untouched = False
@@ -471,7 +475,11 @@ class BatchwiseTraining:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
 
     def backward(self, loss: torch.Tensor, backward: Callable[[torch.Tensor], object], factor: float = 1.0) -> None:
-        """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
+        """Run `backward` on the batch's loss times a factor, and fetch this worker's next batch of the step.
+
+        Before that, the gradients that were exposed in `.grad` for the script are taken out again, so that `.grad`
+        receives only this batch's.
+        """
         if self._step is not None and self._awaits_backward:
             self._checks.check_branch()
             self._checks.take_back_gradients(self._step)
@@ -485,7 +493,11 @@ class BatchwiseTraining:
         self._after_backward(loss)
 
     def _after_backward(self, loss: torch.Tensor) -> None:
-        """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
+        """Check the script's backward call, and fetch the next batch: if there is none, the step is complete.
+
+        If the script's loop body must run again in this step, for a failed worker's batch or a retry, a `break` or
+        `return` of the script is intercepted.
+        """
         if not self.is_training:
             reason = "must be in a loop over a prepared loader"
             remedy = "begin that loop after model.train(), and outside of no_grad()"
@@ -507,7 +519,7 @@ class BatchwiseTraining:
             if is_healthy and (refusal := self._script_loop.refusal()) is not None:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
-            # step, or repeats it. There the count is put back, and the script will leave its loop again.
+            # step, or repeats it. There the count is restored, and the script will leave its loop again.
             self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", *LEFT_TOO_SOON))
 
     def norm_before_clipping(self, computed: Any) -> Any:

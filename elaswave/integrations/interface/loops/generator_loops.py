@@ -1,6 +1,6 @@
 """Judges by its source whether the `for` loop of a generator only passes batches on (pure).
 
-The variables of a suspended generator are not put back after a batch that was repeated. So it must not end its loop by
+The variables of a suspended generator are not restored after a batch that was repeated. So it must not end its loop by
 itself, and the script must not notice how many batches it has had.
 """
 

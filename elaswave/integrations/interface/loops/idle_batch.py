@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 
 def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
-    """Yield this worker's batches of a step, or if it has none, the step's first batch without effect.
+    """Yield this worker's batches of a step; if it has none, yield the step's first batch as a dummy.
 
-    That batch lets the script come to its optimizer.
+    The dummy lets the script reach `optimizer.step()`. Its effects on gradients, buffers and random generators are
+    discarded.
     """
     is_idle = True
     for batch in step:

@@ -99,7 +99,10 @@ class LoopChecks:
             launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
 
     def take_back_gradients(self, step: Step) -> None:
-        """Take a rank's accumulated gradients back from `.grad`; raise NotElastic if only some ranks' were edited."""
+        """Remove the accumulated gradients that were exposed in `.grad` between two batches of a step.
+
+        Raises NotElastic if the script has edited them for only some ranks.
+        """
         is_edited = step._pass.rank_gradients.take_back()
         if is_edited is not None and self._edits.setdefault(self._training.present_round, is_edited) != is_edited:
             raise NotElastic(".grad", "changed between the batches of only some ranks", *EDITS_BY_COUNTER)
@@ -120,7 +123,7 @@ class LoopChecks:
             raise NotElastic(self._backward_name, "called in two places", *BRANCHES_BY_COUNTER)
 
     def check_loop(self, script_loop: ScriptLoop | None) -> None:
-        """Record why the script's loop can't repeat a batch, if so, and refuse it if it would have to.
+        """Record why the script's loop can't run again for a failed worker's batch, if so; raise that if it has to.
 
         A run that has already trained with this loop only gets a warning, so that it can still resume.
         """
@@ -136,7 +139,7 @@ class LoopChecks:
         role.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
 
     def check_iterators(self, script_loop: ScriptLoop | None) -> None:
-        """Refuse, or warn of, other iterators that the loop's body has advanced in a repeated batch.
+        """Raise or warn if the loop's body has advanced another iterator in a batch that is repeated after a failure.
 
         A worker may be the only one to repeat a batch, so each worker warns for itself.
         """

@@ -76,6 +76,7 @@ class Loader:
         skipped: int = 0,
         number: int | None = None,
     ) -> None:
+        """Wrap a loader, and register it with the training as not yet iterated."""
         self.loader = loader
         self._training = training
         self._to_device = to_device
@@ -205,7 +206,7 @@ class Loader:
                     launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
 
     def _will_be_divided(self, length: int) -> bool:
-        """Return whether an evaluation gives this rank `length` batches, as long as every rank has a worker."""
+        """Return whether this rank's shard of an evaluation has `length` batches, while every rank has a worker."""
         loop = loop_for_kept_models(self._training.job)
         is_imitated_now = self._evaluates and loop.status.index < 0 and self._stage is None
         if is_imitated_now or (self.is_stream and not launched.unedited_script):
@@ -214,7 +215,7 @@ class Loader:
         return shares.will_have_real_ranks(self._training) and len(self.share_of(rank)) == length
 
     def _begin_first_loop(self) -> None:
-        """Check the lengths that the script has got early, and give a training loader the run's batch size.
+        """Before the first iteration, check earlier results of `len(loader)`, and adopt a resumed run's batch size.
 
         If this loader trains, the unused ones are checked as evaluation loaders. When their use is certain, it is too
         late to fall back.
@@ -303,9 +304,9 @@ class Loader:
         return islice(batches, self._skipped, self._skipped + 1)
 
     def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
-        """Yield this rank's share of an evaluation.
+        """Yield the batches of this rank's shard of an evaluation, on the device.
 
-        The evaluation is code of the script like any other: the ranks meet only in its collectives.
+        The ranks synchronize only in the collectives that the script itself calls.
         """
         training = self._training
         loop = loop_of(training.job)

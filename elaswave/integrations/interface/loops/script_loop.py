@@ -1,7 +1,7 @@
 """A script's `for` loop over a prepared loader, which runs more often than the script expects.
 
 A worker that has the batches of a lost one must run the loop's body for each of them. What the body changes in these
-additional runs is put back, but two things lie in the interpreter, and not in variables: the count of an `enumerate`
+additional runs is restored, but two things lie in the interpreter, and not in variables: the count of an `enumerate`
 around the loader, and a `break` or `return` that has ended the loop. `batch_route` decides whether a loop holds
 anything else there.
 
@@ -57,6 +57,7 @@ class ScriptLoop:
     _kinds_by_place: ClassVar[dict[CallSite, tuple[type, ...]]] = {}
 
     def __init__(self, frame: FrameType, left_loop: "ScriptLoop | None" = None) -> None:
+        """Inspect the call stack above the loader's generator to find the script's `for` loop."""
         SCRIPT_LOOP.check()
         self._next_number = 0
         self._last_counts = list[int]()  # the index that each `enumerate` has given to the present batch
@@ -177,7 +178,7 @@ class ScriptLoop:
         sys.settrace(lambda *_: None)  # Python calls a frame's `f_trace` only while a global trace function is set
 
     def release_trap(self) -> None:
-        """Put back the trace functions that `trap_exit` has replaced, such as a debugger's or that of coverage."""
+        """Restore the trace functions that `trap_exit` has replaced, such as a debugger's or that of coverage."""
         if self._tracers is not None:
             tracer, self._frame.f_trace = self._tracers
             self._tracers = None

@@ -59,7 +59,7 @@ class Stage(Enum):
 
 
 def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
-    """Return the situation in which each rank would evaluate only its own share of the data at this point.
+    """Return the phase of the job if each rank would evaluate only its own shard of the data at this point.
 
     Returns None where every worker goes through all batches instead. `is_stream` says that the data set is iterable.
     """
@@ -85,7 +85,10 @@ def _are_all_after_training() -> bool:
 
 
 def _stage_in(loop: Loop) -> Stage | None:
-    """Return what `stage_of` returns while a training runs; a replay does as the other workers have done."""
+    """Return how an evaluation within a training is sharded by rank, or None if each worker gets all batches.
+
+    It is sharded only while every rank has a worker. A replay does as the other workers have done.
+    """
     replay = loop.replay
     stage = Stage.REAL_RANKS if loop.engine.computes_alone else Stage.SHARDED
     if stage is Stage.REAL_RANKS and not loop.ranks.are_several:
@@ -115,7 +118,7 @@ def rank_in(stage: Stage, training: BatchwiseTraining) -> int:
 
 
 def begin(stage: Stage, training: BatchwiseTraining) -> None:
-    """Prepare this worker for its rank's share of an evaluation."""
+    """Prepare this worker to evaluate its rank's shard of the data, in the given phase of the job."""
     loop = loop_of(training.job)
     if stage is Stage.BEFORE_TRAINING:
         _begin_before_training(training)

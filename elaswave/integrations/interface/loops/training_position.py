@@ -37,7 +37,10 @@ class TrainingPosition:
         return self.size.loader_for(loader, partial(checkpointing.planned_steps_of_run, training.job, training.modules))
 
     def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
-        """Return the next loop's epoch, and set its start: a loaded checkpoint's position, or `skipped` batches in."""
+        """Return the next epoch's number, and move the loader to a checkpoint's position, or `skipped` batches in.
+
+        A checkpoint's epoch continues only if the script skips batches. Otherwise the following epoch begins.
+        """
         training = self._training
         job = training.job
         workers = training.data_ranks
