@@ -88,7 +88,7 @@ check_releases(AUTOMODEL_INTERNALS)
 AUTOMODEL_RECIPE.check()
 
 
-def _draw_adapters(model: nn.Module, method: str) -> None:
+def _init_adapters_reseeded(model: nn.Module, method: str) -> None:
     """Initialize the adapters from a freshly seeded generator.
 
     Some models have drawn for their shards before, so the generator's state depends on the workers.
@@ -98,7 +98,7 @@ def _draw_adapters(model: nn.Module, method: str) -> None:
 
 
 SAME_MODEL_EVERYWHERE = {
-    "components.checkpoint.checkpointing._init_peft_adapters": _draw_adapters,
+    "components.checkpoint.checkpointing._init_peft_adapters": _init_adapters_reseeded,
     "components.training.rng.init_all_rng": lambda seed, ranked=False: init_all_rng(seed),
     "_transformers.infrastructure.broadcast_tp_replicas": lambda *_: 0,
     # A single worker would draw other random numbers, and not shard.
@@ -148,6 +148,7 @@ class Recipe(PlainRecipe):
         return model
 
     def _create_distributed_setup(self) -> Any:
+        """Return Automodel's distributed setup with the job's device, and a mesh of the current workers."""
         self.dist_env.device = self._job.device
         self.dist_env.is_main = starts_as_main()
         moe_mesh = self._parallelism.group_mesh if self._parallelism else None

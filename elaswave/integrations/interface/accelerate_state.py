@@ -128,13 +128,15 @@ def _wrap_operations(world: World) -> None:
 
     def gather(tensor: Any) -> Any:
         call = FrameworkCall("accelerator.gather", takes_uneven_parts=True)
-        gather_one = partial(run_collective, world, call, plain_gather)
-        return operations.recursively_apply(gather_one, tensor, error_on_other_type=world.size > 1)
+        gather_tensor = partial(run_collective, world, call, plain_gather)
+        return operations.recursively_apply(gather_tensor, tensor, error_on_other_type=world.size > 1)
 
     def gather_object(object: Any) -> Any:
         return run_collective(world, FrameworkCall("gather_object"), plain_gather_object, object)
 
     def reduce(tensor: Any, reduction: str = "mean", scale: float = 1.0) -> Any:
+        """Run Accelerate's `reduce` on each tensor through the job's collectives; like it, never return the input."""
+
         def reduce_one(part: Any) -> Any:
             collective = partial(plain_reduce, reduction=reduction, scale=scale)
             result = run_collective(world, FrameworkCall("accelerator.reduce"), collective, part)

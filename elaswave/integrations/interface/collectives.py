@@ -84,7 +84,7 @@ class Collectives:
         return bool(hidden_variables) and self._world.loop is None and self._world.is_with_others
 
     def offer(self, rank: int, parts: list[Any]) -> exchange.Values:
-        """Exchange a list with the present workers, and return the lists by rank.
+        """All-gather a list among the surviving workers, before or after a training; return the lists by rank.
 
         Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
         """
@@ -93,10 +93,13 @@ class Collectives:
         return self.before.offer(parts, self._role.job)
 
     def collect(self, name: str, value: Any, *, source: int | None, combine: Combine | None = None) -> list[Any]:
-        """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
+        """Implement a gather, or a broadcast from `source`; the transport depends on where the script is.
 
         Returns the values of all ranks, or a list of one value if that is all the caller needs. In a training, that may
         be the result of `combine`.
+
+        The cases are: code that sees a world size of 1, a rank that this worker simulates, a training batch, and code
+        outside of batches. In the last case, the value of a failed rank is substituted, with a warning.
         """
         place = self._world.place
         if place is Place.ALONE:
@@ -121,8 +124,10 @@ class Collectives:
             is_following = (loop := self._world.loop) is not None and loop.is_catching_up
             return [value if source == rank and not is_following else values.get(source, value)]
         if values:
-            is_true = all(other in values for other in range(self._world.size))
-            self._review(call, () if self.has_all_batches and not is_true else [*values.values()], is_true=is_true)
+            has_all_values = all(other in values for other in range(self._world.size))
+            self._review(
+                call, () if self.has_all_batches and not has_all_values else [*values.values()], is_true=has_all_values
+            )
         if self.has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
             self._role.tell(HAS_ALL.format(call=call))
             return [value]
@@ -131,7 +136,9 @@ class Collectives:
         return self._for_all_ranks(call, values or {rank: value})
 
     def _meet_in_early_loop(self) -> None:
-        """Wait for the other workers in a loop before the first training, in which each has the batches of all ranks.
+        """Run a barrier in place of a collective in an undivided evaluation before the first training.
+
+        Each worker has the batches of all ranks there.
 
         No values are needed. But a script may count on the wait, as when rank 0 then writes what the others look for.
         """
@@ -164,15 +171,16 @@ class Collectives:
                 return values
             if is_of_script and not loop.script.will_put_back:
                 self._role.tell(BETWEEN_BATCHES.format(call=call))
-        other = tree_map(_detached, value)
+        detached = tree_map(_detached, value)
         own_rank = self._world.rank
-        return [value if rank == own_rank else other for rank in range(self._world.size)]
+        return [value if rank == own_rank else detached for rank in range(self._world.size)]
 
     def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
-        """Check that a collective's result with a missing rank doesn't control the training, as by an early stop.
+        """Check that a collective's result with a missing rank doesn't affect control flow, as by an early stop.
 
-        With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
-        warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
+        With `is_true`, no rank is missing, and it is only recorded whether the ranks' `values` differ. Otherwise a
+        substitute was used, and this may warn or raise NotElastic; see `Steering`. `call` names the collective and its
+        line.
         """
         loop = self._world.loop
         caller = calling_frame()
@@ -206,24 +214,26 @@ class Collectives:
         return self.before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return a value for every rank; the values of present ranks stand in for the missing ones, with a warning.
+        """Return a value for every rank; a missing rank gets a copy of a surviving rank's, with a warning.
 
         Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
         """
         ranks = range(self._world.size)
-        present = [values[rank] for rank in sorted(values)]
+        present_values = [values[rank] for rank in sorted(values)]
         knew_rank = self.knows_rank
         self.knows_rank = False
         missing = [str(rank) for rank in ranks if rank not in values]
         loop = self._world.loop
-        is_following = self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
-        if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
+        is_catching_up = (
+            self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
+        )
+        if missing and not is_catching_up and not (len(present_values) > 1 and exchange.are_equal(present_values)):
             lacking = f"rank {', '.join(missing)}"
             if knew_rank and loop is None:
                 reason = f"lacks {lacking}, and the script may have divided its work by rank"
                 raise NotElastic("a collective", call, reason, "run that part again with all workers")
             self._role.tell(FILLED.format(call=call, ranks=lacking))
-        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
+        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present_values, rank)) for rank in ranks]
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

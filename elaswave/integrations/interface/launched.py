@@ -147,14 +147,14 @@ def is_launcher_hidden() -> bool:
 def launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
     is_shown = is_launcher_hidden() or arrival.is_size_declared
-    shown = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
+    script_variables = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
     os.environ.update(hidden_variables)
     try:
         yield
     finally:
         for name in hidden_variables:
             os.environ.pop(name, None)
-        os.environ.update(shown)
+        os.environ.update(script_variables)
 
 
 def check_launcher() -> None:
@@ -203,7 +203,7 @@ def _take_unused_job(job: Job, seed: int | None) -> Job:
 
 
 def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
-    """Raise `difference` if an unedited script can still fall back to its own processes; otherwise log it as a warning.
+    """Raise `difference` if an unedited script can still fall back to plain, inelastic processes; otherwise warn.
 
     `difference` says why the result may differ from the stock framework's. That is no reason to end a run, so a run
     that `is_resumed` from a checkpoint only gets the warning.
@@ -256,7 +256,7 @@ default_group = DefaultGroup(world, role, has_framework=_has_framework)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:
-    """Return the given job, or else join a new one and hold it open, as no `with` block of the script does that.
+    """Return the given job, or else join a new one and keep it open, as no `with` block of the script does that.
 
     All workers end such a held job together when their scripts end, or by `release_job`.
     """
@@ -374,7 +374,7 @@ def _one_loader_at_a_time(*, everywhere: bool) -> Iterator[None]:
 
 
 def _let_main_go_first(begun: Path, run: Path) -> None:
-    """Wait a limited time until the main worker holds the lock, which the file `begun` tells.
+    """Wait a limited time until the main worker has taken the data preparation's lock and created the file `begun`.
 
     Otherwise two processes would do the block as the main worker.
     """
@@ -431,12 +431,12 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
         with _one_loader_at_a_time(everywhere=not local):
             yield
         return
-    with ExitStack() as turn:
+    with ExitStack() as contexts:
         if world.loop is not None or world.interim_membership is not None:
             is_first = world.rank % (local_ranks.node_size if local else world.size) == 0
-            turn.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
+            contexts.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
         if not world.has_real_ranks:  # no replacement would finish the block of a first worker that fails
-            turn.enter_context(prepare_once(everywhere=not local))
+            contexts.enter_context(prepare_once(everywhere=not local))
         yield
 
 

@@ -55,14 +55,14 @@ def share_log_folders(loggers: Sequence[Any], *, is_main: bool) -> None:
 
     With `is_main`, this worker stores its own for the others if none are stored yet.
     """
-    own_places = [
-        {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in places}
-        for places in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
+    own_locations = [
+        {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in attributes}
+        for attributes in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
     ]
-    first_places = launched.stored_value("loggers", own_places, may_store=is_main)
-    for logger, own_place, place in zip(loggers, own_places, first_places, strict=False):
-        if place != own_place and place.keys() == own_place.keys():
-            vars(logger).update(place)
+    first_locations = launched.stored_value("loggers", own_locations, may_store=is_main)
+    for logger, own_location, location in zip(loggers, own_locations, first_locations, strict=False):
+        if location != own_location and location.keys() == own_location.keys():
+            vars(logger).update(location)
             if isinstance(logger, CSVLogger | TensorBoardLogger):
                 logger._experiment = None
 
@@ -158,9 +158,10 @@ class DirectRows:
         return assigned(self, _is_awaited=True)
 
     def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
-        """Pass a row to a logger's original `plain_log`; the main worker flushes it, and the others keep a copy.
+        """Call a logger's original `log_metrics`; the main worker flushes, and the others buffer a copy for a takeover.
 
-        No copy is kept of a row of this worker's own batch, of an awaited one, or in a step that isn't logged.
+        No copy is needed of metrics from `training_step`, of those that a successor waits for, or in a step that isn't
+        logged.
         """
         is_main = update_role()
         is_of_own_batch = self._trainer.lightning_module._current_fx_name == "training_step"
@@ -171,9 +172,9 @@ class DirectRows:
             _write_through(logger)
 
     def end_batches(self) -> None:
-        """Log the kept rows on the main worker, and set them aside on the others, after a step's batches.
+        """After a step's batches, log the buffered metrics on the main worker; the others keep them for a step.
 
-        The main worker has kept rows, too, if it began the step with a batch that it only checks.
+        The main worker has buffered some, too, if it began the step by rechecking another worker's batch.
         """
         while self._kept and role.is_main():
             logger, metrics, step = self._kept.popleft()
@@ -185,9 +186,9 @@ class DirectRows:
         self._earlier.clear()
 
     def log_kept(self) -> None:
-        """Log the kept rows when this worker has become the main one, except those that are written already.
+        """Log the buffered metrics when this worker has become the main one, except those that are written already.
 
-        Only a CSV file tells which rows the failed worker has written.
+        Only a CSV file tells which of them the failed worker has written.
         """
         rows = [*self._earlier, *self._kept]
         self._earlier.clear()
@@ -212,6 +213,7 @@ def _write_through(logger: Any) -> None:
 
 
 def _csv_rows(logger: Any) -> list[dict[str, str]]:
+    """Return the rows that a `CSVLogger` has written to its file; none for other loggers."""
     if not (isinstance(logger, CSVLogger) and (path := Path(logger.log_dir, CSV_FILE)).is_file()):
         return []
     with path.open(newline="") as file:
@@ -295,10 +297,10 @@ class StepLog:
                 continue
             value = logged.clone().squeeze() if logged.is_floating_point() else logged.float().squeeze()
             if (result := trainer._results.get(f"training_step.{name}")) is None or result.has_reset:
-                of_step = f"{name}_step" if options.get("on_epoch") else name
-                trainer.callback_metrics.update({name: value, of_step: value})
-                trainer.logged_metrics.update({} if options.get("logger") is False else {of_step: value})
-                trainer.progress_bar_metrics.update({of_step: value.item()} if options.get("prog_bar") else {})
+                step_metric_name = f"{name}_step" if options.get("on_epoch") else name
+                trainer.callback_metrics.update({name: value, step_metric_name: value})
+                trainer.logged_metrics.update({} if options.get("logger") is False else {step_metric_name: value})
+                trainer.progress_bar_metrics.update({step_metric_name: value.item()} if options.get("prog_bar") else {})
             elif not options.get("sync_dist"):
                 result._forward_cache = value
 

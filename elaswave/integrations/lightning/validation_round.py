@@ -102,6 +102,7 @@ class Validation:
     """
 
     def __init__(self, loop: Any) -> None:
+        """Wrap Lightning's evaluation `loop`, so that it can be run for any rank, and repeated."""
         self._evaluation_loop = loop
         self._trainer = loop.trainer
         self.module = loop.trainer.lightning_module
@@ -126,9 +127,9 @@ class Validation:
             write()
 
     def meet_successor(self) -> None:
-        """Hand the state to the main worker's successor, if its tasks need one; at most once in a validation.
+        """Hand the state to the process that replaces a failed main worker, if one needs it; once in a validation.
 
-        The successor then runs this validation for real, beside the survivors.
+        That process then runs this validation for real, beside the survivors.
         """
         if self._may_meet_successor:
             self._may_meet_successor = False
@@ -220,7 +221,7 @@ class Validation:
 
     @contextmanager
     def _keeping(self, rows: list[Any]) -> Iterator[None]:
-        """Collect the loggers' rows in `rows` in this context; the loggers get them when the round counts."""
+        """Buffer the calls of `log_metrics` in `rows` in this context, until the validation's results are final."""
         loggers = self._trainer.loggers
 
         def keep(metrics: Mapping[str, Any], step: int | None = None) -> None:
@@ -228,6 +229,7 @@ class Validation:
                 rows.append([dict(metrics), step])
 
         def keep_for(index: int, log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
+            """Buffer a direct call of a logger's `log_metrics`; pass it on at once if it can't be sent to others."""
             if more or not states.is_storable(metrics):  # such as an image
                 log(metrics, step, **more)
             else:
@@ -276,19 +278,23 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
     trainer = loop.trainer
     module = trainer.lightning_module
     callbacks = [vars(callback) for callback in trainer.callbacks if not is_of_lightning(type(callback))]
-    parts = [*module.modules()]
-    weights = {*map(id, module.parameters()), *(id(part._parameters) for part in parts)}  # FSDP swaps them there
-    elsewhere = {*weights, *map(id, (*parts, *trainer.callbacks))}
+    submodules = [*module.modules()]
+    weight_ids = {
+        *map(id, module.parameters()),
+        *(id(part._parameters) for part in submodules),
+    }  # FSDP swaps them there
+    excluded_ids = {*weight_ids, *map(id, (*submodules, *trainer.callbacks))}
     counted = [vars(trainer._logger_connector), loop._results, loop._seen_batches_per_dataloader, deferred]
     undos = [
-        Undo({"script": sys.modules["__main__"]}, elsewhere),
-        Undo({"module": module, "callbacks": callbacks}, weights, COPIED_MAX),
-        Undo({"counted": counted}, elsewhere),
+        Undo({"script": sys.modules["__main__"]}, excluded_ids),
+        Undo({"module": module, "callbacks": callbacks}, weight_ids, COPIED_MAX),
+        Undo({"counted": counted}, excluded_ids),
     ]
     progress = loop.batch_progress.state_dict()
 
     @torch.inference_mode()  # the script may have made tensors in that mode
     def put_back() -> None:
+        """Restore the snapshots and the batch counters, and warn of a value that was too large to restore."""
         for undo in undos:
             undo.put_back()
             for path in undo.too_large()[:1]:

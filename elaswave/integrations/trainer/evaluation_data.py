@@ -64,6 +64,7 @@ class RoundLoader:
     """
 
     def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
+        """Unwrap the Trainer's evaluation loader, advance its epoch, and draw the sample indices of every rank."""
         self._given = given
         given = checked_whole_of(given)
         self._is_prepared = is_prepared(given)
@@ -84,6 +85,7 @@ class RoundLoader:
         return getattr(vars(self).get("_given"), name)
 
     def __len__(self) -> int:
+        """Return the number of batches that each rank evaluates."""
         if self._indices is not None:
             return len(self._indices[0])
         rounds = len(self._loader) / (self._rounds.ranks if self._is_divided_stream else 1)
@@ -107,15 +109,15 @@ class RoundLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Yield one batch of each round, and meanwhile be Accelerate's active loader, for `gather_for_metrics`."""
-        data = _with_end(self._of_stream()) if self._indices is None else self._of_indices(self._indices)
+        data = _with_last_marked(self._of_stream()) if self._indices is None else self._of_indices(self._indices)
         state = GradientState()
         state._add_dataloader(self)
         try:
             with closing(data) as rounds:
-                for present in rounds:
-                    self.remainder = present.remainder
-                    shown = present.batch_of(self._shown_rank)
-                    self.batch_of, _, self.end_of_dataloader = present
+                for round_data in rounds:
+                    self.remainder = round_data.remainder
+                    shown = round_data.batch_of(self._shown_rank)
+                    self.batch_of, _, self.end_of_dataloader = round_data
                     yield shown
         finally:
             state._remove_dataloader(self)
@@ -123,7 +125,7 @@ class RoundLoader:
                 vars(self._given).update(end_of_dataloader=self.end_of_dataloader, remainder=self.remainder)
 
     def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData, None, None]:
-        """Yield the rounds of an indexed data set, given the batches of indices of each rank."""
+        """Yield one batch for every rank at a time from a map-style data set, given each rank's sample indices."""
         if not by_rank[0]:
             return
         loader = self._loader
@@ -136,8 +138,8 @@ class RoundLoader:
             flat = _loader_like(loader, batch_sampler=batches, collate_fn=loader.collate_fn)
         batch_sampler = _batch_sampler_of(loader)
         size = getattr(batch_sampler, "batch_size", 0)
-        is_cut = self._is_prepared and size and not getattr(batch_sampler, "drop_last", False)
-        remainder = len(loader.dataset) % (size * ranks) if is_cut else NO_REMAINDER
+        has_padding = self._is_prepared and size and not getattr(batch_sampler, "drop_last", False)
+        remainder = len(loader.dataset) % (size * ranks) if has_padding else NO_REMAINDER
 
         def needed_ranks() -> list[int]:
             return sorted({self._shown_rank, *self._rounds.own_ranks})
@@ -152,7 +154,10 @@ class RoundLoader:
                 yield RoundData(partial(batch_of, cache(load), first), remainder, first + ranks == len(batches))
 
     def _of_rank_loaders(self) -> Iterator[RoundData]:
-        """Yield the rounds of a loader with its own iteration and a `DistributedSampler`. Each worker reads all."""
+        """Yield one batch for every rank at a time, from copies of a custom loader with each rank's sampler.
+
+        Each worker reads the data of all ranks.
+        """
         ranks = self._rounds.ranks
         loaders = (_loader_of_rank(self._loader, rank, ranks) for rank in range(ranks))
         by_rank = [
@@ -162,7 +167,10 @@ class RoundLoader:
             yield RoundData(lambda rank, batches=batches: copy.deepcopy(batches[rank]))
 
     def _of_stream(self) -> Iterator[RoundData]:
-        """Yield the rounds of a stream, divided as Accelerate would. Every worker reads the whole stream."""
+        """Yield one batch for every rank at a time from iterable data, divided as Accelerate would.
+
+        Every worker reads the whole stream.
+        """
         loader = self._loader
         ranks = self._rounds.ranks
         if not self._is_prepared and _has_distributed_sampler(loader):
@@ -188,9 +196,9 @@ class RoundLoader:
         for parts, count in rounds_of_samples(samples, loader.batch_size, ranks, fills_batches=fills_batches):
             is_short = count < loader.batch_size * ranks
             if not (is_short and loader.drop_last):
-                is_cut = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
-                is_cut |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
-                yield RoundData(partial(_collated, loader, parts), count if is_cut else NO_REMAINDER)
+                has_padding = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
+                has_padding |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
+                yield RoundData(partial(_collated, loader, parts), count if has_padding else NO_REMAINDER)
 
 
 def _has_distributed_sampler(loader: Any) -> bool:
@@ -198,24 +206,26 @@ def _has_distributed_sampler(loader: Any) -> bool:
     return is_of_torch and isinstance(loader.sampler, DistributedSampler) and loader.batch_size is not None
 
 
-def _loader_of_rank(own: Any, rank: int, ranks: int) -> DataLoader:
+def _loader_of_rank(own_loader: Any, rank: int, ranks: int) -> DataLoader:
     """Return a copy of a loader whose `DistributedSampler` is that of another rank."""
-    sampler = data_parallel.sampler_of_rank(own.sampler, rank, ranks)
-    loader = unread_copy(own)
-    vars(loader).update(sampler=sampler, batch_sampler=BatchSampler(sampler, own.batch_size, own.drop_last))
+    sampler = data_parallel.sampler_of_rank(own_loader.sampler, rank, ranks)
+    loader = unread_copy(own_loader)
+    vars(loader).update(
+        sampler=sampler, batch_sampler=BatchSampler(sampler, own_loader.batch_size, own_loader.drop_last)
+    )
     return loader
 
 
-def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
+def _with_last_marked(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
     """Yield the rounds with `is_last` set on the last one, for which this reads one round ahead."""
-    for present, following in pairwise(chain(rounds, [NO_BATCH])):
-        yield present._replace(is_last=following is NO_BATCH)
+    for round_data, following in pairwise(chain(rounds, [NO_BATCH])):
+        yield round_data._replace(is_last=following is NO_BATCH)
 
 
 def rounds_of_samples(
     samples: Iterable[Any], batch_size: int, ranks: int, *, fills_batches: bool
 ) -> Iterator[tuple[list[list[Any]], int]]:
-    """Divide a stream's samples into rounds; yield each rank's samples, and the round's number of new samples.
+    """Cut a stream into rounds of one batch per rank; yield the ranks' samples, and how many of them aren't padding.
 
     The last round is filled up by repeating the stream's first samples. With `fills_batches` its batches are full, as
     with `IterableDatasetShard`; otherwise they are only of equal size.

@@ -188,6 +188,7 @@ class Server:
         """
 
         def work(session: Session) -> Any:
+            """Run `question`, and check the name of the server's weights before and after it."""
             client = copy.copy(self._query_client) if self._query_client else Client(self.url, session)
             self._query_client = client
             client.session = session
@@ -234,18 +235,18 @@ class Server:
         """Send the weights and their name unless the server has them, connecting to it first if need be."""
         client = self._weights_client or Client(self.url, session)
         client.session = session
-        present = client.weights_name()
-        if present is None:  # this worker has the lock, so no other one is sending
+        name_on_server = client.weights_name()
+        if name_on_server is None:  # this worker has the lock, so no other one is sending
             raise ServerStuck(AWAITS_WEIGHTS)
-        if _is_name_of(present, wanted):
+        if _is_name_of(name_on_server, wanted):
             return
         client.set_weights_name(INCOMPLETE_NAME)
-        if present == INCOMPLETE_NAME:
+        if name_on_server == INCOMPLETE_NAME:
             with suppress(ServerLost, RequestRefused):  # the lost sender may not have begun its update
                 client._finish_weight_update()  # until then, the server refuses another update
         with torch.cuda.device(weights.device) if weights.device.type == "cuda" else nullcontext():
             if (
-                client is not self._weights_client or present != self._sent_name
+                client is not self._weights_client or name_on_server != self._sent_name
             ):  # restarted, or connected to another worker
                 self._disconnect()
                 self._weights_client = client
@@ -259,6 +260,7 @@ class Server:
         self._sent_name = name
 
     def _disconnect(self) -> None:
+        """Close the communicator through which weights are sent to this server, if there is one."""
         if self._weights_client is not None:
             atexit.unregister(self._weights_client.close_communicator)
             self._weights_client.close_communicator()
@@ -314,6 +316,7 @@ def _sender_lock(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Ite
 
 
 def _open_lock(url: str) -> int:
+    """Open the lock file for a server's URL in the run folder, and return its descriptor."""
     folder = current_run_folder()
     if folder is None:
         raise FileNotFoundError("a single process has no run folder")

@@ -85,6 +85,7 @@ class BatchwiseTraining:
         fallback_seed: int = 0,
         group_size: int = 1,
     ) -> None:
+        """Set up the state for the script's loops over prepared loaders; the class's docstring explains the fields."""
         world.subgroups.has_script_loop = True
         self.job = job
         self.group_size = group_size
@@ -160,7 +161,7 @@ class BatchwiseTraining:
         return 1 / (self._step._pass.summed_rounds if self._is_weighed else self.accumulate)
 
     def enter_for_evaluation(self, loader: DataLoader) -> None:
-        """Enter the job with an empty loop, if a sharded model is evaluated before its training.
+        """Make the workers rendezvous by an empty training loop, if a sharded model is evaluated before its training.
 
         Its forward pass needs all workers, so they have to meet first.
         """
@@ -205,15 +206,15 @@ class BatchwiseTraining:
                 self._script_loop = None
                 self._unfinished = (script_loop, epoch) if script_loop.on_generator_close() else None
                 if self._unfinished is None and script_loop.is_breaking:
-                    self._take_back_step()
+                    self._cancel_step()
                 if self._unfinished is None and script_loop.is_over:
                     self._commit_at_exit(epoch)
                 raise
             self._script_loop = None
             script_loop.release_trap()
 
-    def _take_back_step(self) -> None:
-        """Treat the present step as not begun, if the script leaves its loop before the first backward pass."""
+    def _cancel_step(self) -> None:
+        """Cancel the current step, if the script leaves its loop before the step's first backward pass."""
         if self._step is not None and self._is_step_untouched:
             loop = loop_of(self.job)
             loop.carried_gradients.hide()
@@ -221,7 +222,7 @@ class BatchwiseTraining:
             loop.take_back_pass()
 
     def _commit_at_exit(self, epoch: Epoch) -> None:
-        """Commit a sharded model's step as soon as the script leaves its loop after the step's batches.
+        """Commit a sharded model's step as soon as the script leaves its loop after the step's last backward pass.
 
         The ranks may have to restart from this step, and then run all that follows their loop.
         """
@@ -247,14 +248,14 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         return (step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)) // self.data_ranks
 
-    def _epoch_batches(self, of_script: DataLoader, number: int, skipped: int) -> Epoch:
+    def _epoch_batches(self, script_loader: DataLoader, number: int, skipped: int) -> Epoch:
         """Yield this worker's batches of the next epoch, or of the rest of the epoch of a loaded checkpoint.
 
         Each epoch is one loop of `Job.steps`. `number` and `skipped` are as for `batches`.
         """
         job = self.job
         workers = self.data_ranks
-        loader = self.reading.for_job(of_script)
+        loader = self.reading.for_job(script_loader)
         loop = loop_for_kept_models(job)
         epoch = self.position.begin_epoch(loader, skipped)
         loop.script.is_batchwise = True
@@ -263,26 +264,26 @@ class BatchwiseTraining:
         loop.adapter.may_run_ahead = False  # the script's own loop can't go back by a step
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
-        dealt = self.dealt_out(loader, workers)
-        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
-        others = [other for other in self.loaders if other.loader is not of_script]
+        interleaved = self.dealt_out(loader, workers)
+        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or interleaved is not None)
+        other_loaders = [other for other in self.loaders if other.loader is not script_loader]
         loop.status.kind = LoopKind(
             driver=Driver.PREPARED_LOADER,
             world_size=launched.initial_workers(),
             data_ranks=workers,
             loader=loader,
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
-            reordered=None if dealt is None else lambda _: dealt,
+            reordered=None if interleaved is None else lambda _: interleaved,
             streams_of_ranks=self.streams_of_ranks(loader, workers),
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
             loads_by_rank=self.reading.is_by_rank,
         )
         loop.adapter.corrections = corrections.Corrections(
-            changes=self._changes_for(of_script, limit),
+            changes=self._changes_for(script_loader, limit),
             world_changes=[*data_parallel.world_changes(workers), *self.position.size.changes],
-            evaluates=loop.engine.computes_alone and bool(others),
+            evaluates=loop.engine.computes_alone and bool(other_loaders),
             divides_more=bool(launched.unedited_script)
-            and any(other.is_stream or not loop.engine.computes_alone for other in others),
+            and any(other.is_stream or not loop.engine.computes_alone for other in other_loaders),
             rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
             loader_changes=[DIVIDES_LOSS] if self._divides_loss and self.accumulate > 1 else (),
         )
@@ -294,7 +295,7 @@ class BatchwiseTraining:
                 for self._step in steps:
                     yield from self._batches_of(self._step)
             if self._step is None:
-                yield from self._stand_in(of_script)
+                yield from self._stand_in(script_loader)
         finally:
             if self._step is not None and self._is_behind_batches:  # the script has left its loop
                 self._carry_gradients()
@@ -306,9 +307,9 @@ class BatchwiseTraining:
             loop.script.is_batchwise = False
 
     def _stand_in(self, loader: DataLoader) -> Iterator[Any]:
-        """Yield one batch without effect to a loop that has no steps left, so that the loop's body runs once.
+        """Yield one dummy batch to a training loop that has no steps left, and then restore the script's variables.
 
-        The script may use the variables of that body later.
+        The loop's body must run once, as later code may use the variables that it defines.
         """
         loop = loop_of(self.job)
         self.is_step_complete = False
@@ -447,7 +448,10 @@ class BatchwiseTraining:
         self._advance()
 
     def _advance(self) -> None:
-        """End the present batch and fetch this worker's next one; if there is none, the step is complete or skipped."""
+        """End the current batch and fetch this worker's next one; if there is none, the step is complete or skipped.
+
+        A skipped step drops its gradients. At the step's end, gradients carried over from earlier steps are added.
+        """
         assert self._step is not None
         self._awaits_backward = False
         self._is_step_untouched = False
@@ -471,7 +475,11 @@ class BatchwiseTraining:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
 
     def backward(self, loss: torch.Tensor, backward: Callable[[torch.Tensor], object], factor: float = 1.0) -> None:
-        """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
+        """Run `backward` on the batch's loss times a factor, and fetch this worker's next batch of the step.
+
+        Before that, the gradients that were exposed in `.grad` for the script are taken out again, so that `.grad`
+        receives only this batch's.
+        """
         if self._step is not None and self._awaits_backward:
             self._checks.check_branch()
             self._checks.take_back_gradients(self._step)
@@ -485,7 +493,11 @@ class BatchwiseTraining:
         self._after_backward(loss)
 
     def _after_backward(self, loss: torch.Tensor) -> None:
-        """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
+        """Check the script's backward call, and fetch the next batch: if there is none, the step is complete.
+
+        If the script's loop body must run again in this step, for a failed worker's batch or a retry, a `break` or
+        `return` of the script is intercepted.
+        """
         if not self.is_training:
             reason = "must be in a loop over a prepared loader"
             remedy = "begin that loop after model.train(), and outside of no_grad()"
@@ -507,7 +519,7 @@ class BatchwiseTraining:
             if is_healthy and (refusal := self._script_loop.refusal()) is not None:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
-            # step, or repeats it. There the count is put back, and the script will leave its loop again.
+            # step, or repeats it. There the count is restored, and the script will leave its loop again.
             self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", *LEFT_TOO_SOON))
 
     def norm_before_clipping(self, computed: Any) -> Any:

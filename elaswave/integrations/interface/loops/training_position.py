@@ -37,7 +37,10 @@ class TrainingPosition:
         return self.size.loader_for(loader, partial(checkpointing.planned_steps_of_run, training.job, training.modules))
 
     def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
-        """Return the next loop's epoch, and set its start: a loaded checkpoint's position, or `skipped` batches in."""
+        """Return the next epoch's number, and move the loader to a checkpoint's position, or `skipped` batches in.
+
+        A checkpoint's epoch continues only if the script skips batches. Otherwise the following epoch begins.
+        """
         training = self._training
         job = training.job
         workers = training.data_ranks
@@ -85,8 +88,8 @@ class TrainingPosition:
         training.is_resumed = True
         workers_now = training.data_ranks
         workers, accumulation = state.get("counted", (workers_now, training.accumulate))
-        kept = state.get(step_size.KEY)
-        self.size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)
+        saved_step_size = state.get(step_size.KEY)
+        self.size.resume(state, saved_step_size, workers=workers, accumulation=accumulation, workers_now=workers_now)
         loop = loop_for_kept_models(training.job)
         loop.gradients.resume(state["exponents"])
         loop.reports.trackers.resume(state.get("trackers", {}), logs=role.is_main())
