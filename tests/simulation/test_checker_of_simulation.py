@@ -9,6 +9,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.errors import DeadlineExceeded, Fenced, ProtocolError, Unrecoverable
 
 NODE = SimpleNamespace(node_id="n1", life="l")
+OTHER_NODE = SimpleNamespace(node_id="n2", life="l")
 
 
 def view(epoch, *workers, **more):
@@ -48,16 +49,6 @@ def test_a_clean_history_passes(checker):
     assert checker.committed_max == 2
 
 
-def test_two_primaries_in_one_epoch(checker):
-    with pytest.raises(Violation, match="both published view 1"):
-        checker.published(SimpleNamespace(node_id="n2", life="l"), view(1, "a", "b"), 0)
-
-
-def test_one_primary_publishes_an_epoch_twice(checker):
-    with pytest.raises(Violation, match="both published view 1"):
-        checker.published(NODE, view(1, "a"), 0)
-
-
 def test_a_primary_does_not_wait_for_others(checker):
     checker.published(NODE, view(2, "a"), 1, unheard=["n9"])
     with pytest.raises(Violation, match=r"before nodes \['n1'\] could be heard"):
@@ -65,22 +56,20 @@ def test_a_primary_does_not_wait_for_others(checker):
 
 
 @pytest.mark.parametrize(
-    ("doctored", "match"),
+    ("node", "doctored", "follows", "match"),
     [
-        (view(2, "a", "a"), "twice"),
-        (view(2, members=(*view(2, "a").members, *view(2, "b").members)), "twice"),
-        (view(2, members=view(2, "a", "b").members[::-1]), "order of rank"),
-        (view(2, "a", departed=frozenset("a")), "have left"),
+        (OTHER_NODE, view(1, "a", "b"), 0, "both published view 1"),
+        (NODE, view(1, "a"), 0, "both published view 1"),
+        (NODE, view(2, "a", "a"), 1, "twice"),
+        (NODE, view(2, members=(*view(2, "a").members, *view(2, "b").members)), 1, "twice"),
+        (NODE, view(2, members=view(2, "a", "b").members[::-1]), 1, "order of rank"),
+        (NODE, view(2, "a", departed=frozenset("a")), 1, "have left"),
+        *((NODE, view(2, "a"), follows, f"follows view {follows}") for follows in (2, 3, 7)),
     ],
 )
-def test_views_that_cannot_be(checker, doctored, match):
+def test_views_that_cannot_be(checker, node, doctored, follows, match):
     with pytest.raises(Violation, match=match):
-        checker.published(NODE, doctored, 1)
-
-
-def test_a_worker_has_another_view_than_was_published(checker):
-    with pytest.raises(Violation, match="another view 1"):
-        checker.received(worker("b"), view(1, "b"))
+        checker.published(node, doctored, follows)
 
 
 def test_views_out_of_order(checker):
@@ -102,11 +91,6 @@ def test_members_at_different_points(checker):
         checker.round(worker("b"), (1, 5), "commit 3")
 
 
-def test_members_go_back_to_different_steps(checker):
-    with pytest.raises(Violation, match="different steps"):
-        checker.restored(worker("b"), view(1, "a", "b"), 1, {"a": 1, "b": 1})
-
-
 @pytest.mark.parametrize("before", [{"a": 2}, {"a": 0}])
 def test_a_commit_is_lost(checker, before):
     checker.published(NODE, view(2, "a"), 1)
@@ -124,23 +108,12 @@ def test_steps_left_out_or_committed_twice(checker, steps, match):
         checker.committed(worker(), steps[-1])
 
 
-@pytest.mark.parametrize("follows", [2, 3, 7])
-def test_a_view_that_follows_none_before_it(checker, follows):
-    with pytest.raises(Violation, match=f"follows view {follows}"):
-        checker.published(NODE, view(2, "a"), follows)
-
-
 def test_two_branches_go_on(checker):
     checker.published(NODE, view(2, "a"), 1)
-    checker.published(SimpleNamespace(node_id="n2", life="l"), view(17, "b"), 1)
+    checker.published(OTHER_NODE, view(17, "b"), 1)
     checker.restored(worker("a", 2), view(2, "a"), 0, {"a": 0})
     with pytest.raises(Violation, match="views 2 and 17 both go on"):
         checker.restored(worker("b", 17), view(17, "b"), 0, {"b": 0})
-
-
-def test_a_commit_in_an_epoch_that_nobody_began(checker):
-    with pytest.raises(Violation, match="nobody has begun"):
-        checker.committed(worker(epoch=9), 1)
 
 
 def test_two_lives_commit(checker):
@@ -158,15 +131,20 @@ def test_the_minority_goes_on(checker):
         checker.committed(worker("a"), 2)
 
 
-@pytest.mark.parametrize("error", [DeadlineExceeded("late"), ProtocolError("odd")])
-def test_a_worker_ends_by_what_must_not_happen(checker, error):
-    with pytest.raises(Violation, match=str(error)):
-        checker.left(worker(), error)
-
-
-def test_nodes_break_their_protocol(checker):
-    with pytest.raises(Violation, match="odd"):
-        checker.protocol_error(NODE, ProtocolError("odd"))
+@pytest.mark.parametrize(
+    ("event", "arguments", "match"),
+    [
+        (Checker.received, (worker("b"), view(1, "b")), "another view 1"),
+        (Checker.restored, (worker("b"), view(1, "a", "b"), 1, {"a": 1, "b": 1}), "different steps"),
+        (Checker.committed, (worker(epoch=9), 1), "nobody has begun"),
+        (Checker.left, (worker(), DeadlineExceeded("late")), "late"),
+        (Checker.left, (worker(), ProtocolError("odd")), "odd"),
+        (Checker.protocol_error, (NODE, ProtocolError("odd")), "odd"),
+    ],
+)
+def test_events_that_must_not_happen(checker, event, arguments, match):
+    with pytest.raises(Violation, match=match):
+        event(checker, *arguments)
 
 
 def test_lost_state_is_remembered(checker):

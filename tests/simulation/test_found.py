@@ -6,16 +6,13 @@ import pytest
 from support.simulation.campaign import attempt
 from support.simulation.scenario import Fault, Kind, Scenario
 
-scenario = partial(Scenario, min_workers=1, spares=0, seeds=1, skewed=False, slow_s=0.0, shared_storage=False)
+small_job = partial(Scenario, hosts=(0, 1, 2), workers=1, min_workers=1, spares=0, seeds=1, copies=1)
+scenario = partial(small_job, survivable=False, skewed=False, slow_s=0.0, shared_storage=False)
 FOUND = {
     "a primary that waits for lost members spins on what is due to newcomers": scenario(
         seed=26,
-        survivable=False,
-        hosts=(0, 1, 2),
-        workers=1,
         shared_storage=True,
         min_workers=2,
-        copies=1,
         steps=3,
         faults=(
             Fault(kind=Kind.KILL_NODE, gap_s=0.0932011, which=45, lasts_s=0.246744),
@@ -23,23 +20,11 @@ FOUND = {
         ),
     ),
     "a node that is welcomed twice follows nobody": scenario(
-        seed=7,
-        survivable=False,
-        hosts=(0, 1, 2),
-        workers=1,
-        spares=1,
-        shared_storage=True,
-        copies=1,
-        steps=3,
-        skewed=True,
-        faults=(),
-        twice=0.05,
+        seed=7, spares=1, shared_storage=True, steps=3, skewed=True, faults=(), twice=0.05
     ),
     "a node that is cut off counts the witness taken against it as its own, and takes the next": scenario(
         seed=13670,
-        survivable=False,
         hosts=(0, 1),
-        workers=1,
         shared_storage=True,
         copies=2,
         steps=2,
@@ -47,11 +32,7 @@ FOUND = {
     ),
     "members wait for ever for one that has missed a view and entered the next": scenario(
         seed=13937,
-        survivable=False,
-        hosts=(0, 1, 2),
-        workers=1,
         seeds=2,
-        copies=1,
         steps=2,
         skewed=True,
         slow_s=0.02,
@@ -65,11 +46,8 @@ FOUND = {
     ),
     "who hears after a cut what was said before it is taken for a second job": scenario(
         seed=2665,
-        survivable=False,
         hosts=(0, 1, 0, 3),
-        workers=1,
         seeds=2,
-        copies=1,
         steps=4,
         slow_s=0.02,
         faults=(
@@ -80,7 +58,6 @@ FOUND = {
     ),
     "a node that nobody hears takes all others for dead, as its workers cannot reach them": scenario(
         seed=7367,
-        survivable=False,
         hosts=(0, 2, 0),
         workers=3,
         copies=2,
@@ -93,13 +70,10 @@ FOUND = {
         twice=0.05,
     ),
     "a node that was sent away is taken in over the connection that it is about to close": scenario(
-        seed=42710, survivable=False, hosts=(0, 1), workers=1, copies=2, steps=2, faults=(), twice=0.05
+        seed=42710, hosts=(0, 1), copies=2, steps=2, faults=(), twice=0.05
     ),
     "a new primary that was stopped while it waited for others does not wait again": scenario(
         seed=0,
-        survivable=False,
-        hosts=(0, 1, 2),
-        workers=1,
         shared_storage=True,
         copies=2,
         steps=4,
@@ -113,10 +87,8 @@ FOUND = {
     "a newcomer takes a last step that is taken back for the end of the script's loop": scenario(
         seed=114,
         survivable=True,
-        hosts=(0, 1, 2),
         workers=2,
         spares=1,
-        copies=1,
         steps=16,
         slow_s=0.02,
         faults=(

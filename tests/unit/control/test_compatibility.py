@@ -31,10 +31,19 @@ def test_a_host_that_has_fallen_back_is_named_as_the_cause():
     assert "elastic on some hosts only" in mismatch(worker({"torch": "2"}), node, "w")
 
 
-def test_versions_come_before_settings():
-    assert "runs torch 3, the job runs torch 2; install the same torch" in told(
-        {"torch": "2"}, {"torch": "3", "a.b": "1"}
-    )
+@pytest.mark.parametrize(
+    ("ours", "theirs", "words"),
+    [
+        ({"torch": "2"}, {"torch": "3", "a.b": "1"}, "runs torch 3, the job runs torch 2; install the same torch"),
+        ({"device": "cpu"}, {}, "runs device (unknown), the job runs device cpu"),
+        ({}, {"device": "cpu"}, "runs device cpu, the job runs device (unknown)"),
+        ({"device": "cpu", "torch": "2"}, {"device": "cpu", "torch": "3"}, "runs torch 3"),
+        ({f"a.{n}": "1" for n in range(20)}, {f"a.{n}": "2" for n in range(20)}, "; 17 more differences."),
+        ({}, {}, "another configuration"),
+    ],
+)
+def test_versions_are_told_first_then_settings_and_then_the_digest(ours: dict, theirs: dict, words: str):
+    assert words in told(ours, theirs)
 
 
 def test_devices_of_two_kinds_are_refused():
@@ -83,10 +92,6 @@ def test_causes_are_told_and_not_what_follows_from_them():
     assert "ELASWAVE_MAY_DIFFER" in reason
 
 
-def test_many_differences_are_counted():
-    assert "; 17 more differences." in told({f"a.{n}": "1" for n in range(20)}, {f"a.{n}": "2" for n in range(20)})
-
-
 def test_what_was_left_out_for_lack_of_room_is_no_difference():
     assert "a.b" not in told({"a.b": "1", DATA: "1"}, {CUT: "", DATA: "2"})
 
@@ -96,16 +101,6 @@ def test_other_data_is_called_that(formed: bool):
     reason = told({DATA: "a", "a.b": "1"}, {DATA: "b", "a.b": "1"}, formed=formed)
     assert reason.startswith("the data set has other samples on this worker than on ")
     assert "split by rank, drawn at random without a seed, or read from another file. Pass the whole" in reason
-
-
-def test_another_digest_is_enough():
-    assert "another configuration" in told({}, {})
-
-
-def test_a_version_that_one_side_does_not_tell_is_unknown():
-    assert "runs device (unknown), the job runs device cpu" in told({"device": "cpu"}, {})
-    assert "runs device cpu, the job runs device (unknown)" in told({}, {"device": "cpu"})
-    assert "runs torch 3" in told({"device": "cpu", "torch": "2"}, {"device": "cpu", "torch": "3"})
 
 
 def test_before_the_job_has_formed_the_first_worker_is_the_reference():

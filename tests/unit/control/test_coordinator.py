@@ -97,6 +97,11 @@ def formed(names="abc", **options):
     return primary
 
 
+@pytest.fixture
+def primary():
+    return formed()
+
+
 def sent(actions, kind):
     """The last message of a kind to each node."""
     sends = [action for action in actions if isinstance(action, Send)]
@@ -120,8 +125,7 @@ def test_until_the_job_forms_the_primary_says_what_it_lacks():
     assert primary.witnesses == ["job-0"]
 
 
-def test_nodes_get_differences_and_the_whole_view_only_if_they_need_it():
-    primary = formed()
+def test_nodes_get_differences_and_the_whole_view_only_if_they_need_it(primary):
     actions = primary.connects("d")
     first, second = primary.views
     assert Published(second, follows=1) in actions
@@ -138,8 +142,7 @@ def test_a_new_node_gets_the_index_that_it_wishes_for_if_that_is_free():
     assert [welcome[name].index for name, welcome in zip(wishes, welcomes, strict=True)] == [2, 0, 1, 3]
 
 
-def test_a_node_that_connects_again_keeps_its_index_and_gets_only_what_it_lacks():
-    primary = formed()
+def test_a_node_that_connects_again_keeps_its_index_and_gets_only_what_it_lacks(primary):
     primary.gets(Coordinator.gone, "b")
     actions = primary.reconnects("c", primary.views[-1], node=entry("c", index=0))
     assert sent(actions, msg.NodeWelcome) == {"c": msg.NodeWelcome(index=2)}
@@ -153,9 +156,8 @@ def test_a_node_that_knows_no_name_of_its_host_is_listed_where_it_came_from():
     assert sent(actions, msg.Roster)["a"].nodes[1].address == ("10.0.0.1", 7001)
 
 
-def test_a_member_learns_of_the_witness_before_the_view_that_needed_it():
+def test_a_member_learns_of_the_witness_before_the_view_that_needed_it(primary):
     """Otherwise, as the next primary, it would take that witness for the other side's."""
-    primary = formed()
     first = primary.views[0]
     primary.beating.remove("c")
     to_member = [type(message) for message in sent_to("b", primary.runs(2.0))]
@@ -185,8 +187,7 @@ def test_a_partition_is_not_decided_while_another_node_has_missed_two_heartbeats
     assert (len(primary.views) == 1) is is_waited_for
 
 
-def test_earlier_members_count_until_most_of_them_have_the_newest_view():
-    primary = formed()
+def test_earlier_members_count_until_most_of_them_have_the_newest_view(primary):
     assert sent(primary.connects("d"), msg.Roster)["b"].electorate == {"wa", "wb", "wc"}
     assert primary.hears("d", msg.Pulse(epoch=2)) == [], "a newcomer is none of them"
     assert primary.hears("b", msg.Pulse(epoch=1)) == []
@@ -206,9 +207,8 @@ def test_newcomers_give_no_quorum_to_a_side_whose_earlier_members_are_too_few():
     assert primary.runs(1.0) == [], "it has ended"
 
 
-def test_a_primary_to_which_nothing_happens_decides_nothing(monkeypatch):
+def test_a_primary_to_which_nothing_happens_decides_nothing(primary, monkeypatch):
     """With thousands of nodes, a decision at every tick would take all its time."""
-    primary = formed()
     monkeypatch.setattr(membership, "next_view", lambda now, state: pytest.fail("nothing has changed"))
     assert primary.runs(2 * TIMEOUTS.suspicion_s) == []
 
@@ -258,8 +258,7 @@ def test_a_new_primary_continues_from_the_newest_view_that_any_node_has():
     assert sent(actions, msg.Roster)["c"].electorate == electorate | {"wy", "wz"}, "the same view brings no news"
 
 
-def test_a_view_that_is_known_starts_no_second_takeover():
-    primary = formed()
+def test_a_view_that_is_known_starts_no_second_takeover(primary):
     primary.gets(Coordinator.disconnected, "c")
     primary.reconnects("b", primary.views[0])
     primary.hears("b", report())
@@ -321,8 +320,7 @@ def test_a_refused_node_is_advised_an_endpoint_that_works(address, advice):
     assert "That job started earlier, its agent is process 1, its run folder is not known" in reason
 
 
-def test_of_a_node_with_members_only_the_worker_that_differs_is_refused_and_only_once():
-    primary = formed()
+def test_of_a_node_with_members_only_the_worker_that_differs_is_refused_and_only_once(primary):
     workers = report("wb", member=True).workers + report("x", digest="other").workers + report("y").workers
     actions = primary.hears("b", msg.Report(workers=workers))
     turned = sent(actions, msg.Turned)["b"]
@@ -341,8 +339,7 @@ def test_a_job_that_never_forms_says_how_many_workers_it_has_refused():
     assert "; 1 were refused; " in reason
 
 
-def test_a_member_of_an_older_view_is_fenced_once_it_can_be_told():
-    primary = formed()
+def test_a_member_of_an_older_view_is_fenced_once_it_can_be_told(primary):
     first = primary.views[0]
     primary.beating.remove("c")
     primary.runs(TIMEOUTS.suspicion_s)
@@ -351,8 +348,7 @@ def test_a_member_of_an_older_view_is_fenced_once_it_can_be_told():
     assert primary.hears("c", report("wc", member=True)) == []
 
 
-def test_workers_that_come_after_the_last_step_are_dismissed():
-    primary = formed()
+def test_workers_that_come_after_the_last_step_are_dismissed(primary):
     primary.hears("a", report(fates={"wa": msg.Fate.FINISHED}))
     actions = primary.connects("d", report=report("x", "y"))
     turned = sent_to("d", actions)[-2:]
@@ -378,8 +374,7 @@ def test_messages_that_are_not_for_a_primary_or_from_no_node_change_nothing():
 @pytest.mark.parametrize(
     ("other", "is_guess", "is_deadlock"), [("wb", False, True), ("wb", True, False), ("x", False, False)]
 )
-def test_only_members_that_know_for_whom_they_wait_are_in_a_deadlock(other, is_guess, is_deadlock):
-    primary = formed()
+def test_only_members_that_know_for_whom_they_wait_are_in_a_deadlock(primary, other, is_guess, is_deadlock):
     first = msg.Await(worker_id="wa", by=other, why="reduce", waited_s=0.0, is_guess=is_guess)
     assert primary.hears("b", first) == [Send("a", first)]
     actions = primary.hears("a", replace(first, worker_id=other, by="wa")) + primary.gets(Coordinator.tick)
@@ -407,8 +402,7 @@ def test_when_reconnecting_does_not_help_the_last_node_goes_and_the_primarys_las
 
 
 @pytest.mark.parametrize(("leases", "size"), [(WITHIN_LEASES - 2, 2), (WITHIN_LEASES, 3)])
-def test_reconnects_count_for_a_limited_time(leases, size):
-    primary = formed()
+def test_reconnects_count_for_a_limited_time(primary, leases, size):
     for _ in range(RECONNECTS_MAX):
         complain(primary, "wc")
     primary.now += leases * TIMEOUTS.suspicion_s
@@ -457,8 +451,7 @@ def test_a_job_keeps_its_workers_while_it_waits_for_the_disk_of_its_witness(erro
         assert str(error) in turned["b"].reason
 
 
-def test_a_majority_that_needs_no_witness_continues_on_a_full_disk():
-    primary = formed()
+def test_a_majority_that_needs_no_witness_continues_on_a_full_disk(primary):
     primary.storage_error = OSError("the disk is full")
     primary.beating -= {"c"}
     primary.runs(2 * TIMEOUTS.suspicion_s)
@@ -492,8 +485,7 @@ def test_a_node_without_the_witness_ends_its_rule_for_good():
     assert not sent(primary.gets(Coordinator.gone, "c"), msg.Roster)["b"].witness_decides
 
 
-def test_a_complaint_about_a_node_that_the_primary_misses_too_brings_no_view_of_its_own():
-    primary = formed()
+def test_a_complaint_about_a_node_that_the_primary_misses_too_brings_no_view_of_its_own(primary):
     primary.hears("a", msg.Suspect(worker_id="wc", why="closed"))
     primary.runs(TICK_S)
     primary.gets(Coordinator.disconnected, "c")
@@ -535,8 +527,7 @@ def test_a_start_ends_on_all_nodes_if_it_needs_one_that_differs_and_a_running_jo
     assert sent(running.connects("c", report=report("y", digest="other")), msg.Turned).keys() == {"c"}
 
 
-def test_nodes_that_ask_for_the_newest_view_get_it_whichever_it_is():
-    primary = formed()
+def test_nodes_that_ask_for_the_newest_view_get_it_whichever_it_is(primary):
     assert primary.hears("b", msg.Resend()) == [Send("b", msg.NewView(view=primary.views[0]))]
 
 

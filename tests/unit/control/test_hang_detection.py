@@ -87,34 +87,29 @@ def complain(
         world.run(1.0)
 
 
-def test_a_hung_worker_is_evicted_on_any_node_and_its_waiters_stay():
+DEADLOCK = [(0, 2), (2, 1), (1, 0), (3, 0)]
+
+
+@pytest.mark.parametrize(
+    ("pairs", "options", "staying", "reasons"),
+    [
+        # A hung worker is evicted on any node, and its waiters stay.
+        ([(0, 1), (1, 3), (2, 3)], {"hung": 3}, (0, 1, 2), ["lost rank 3: it hangs", "since forward of step 7 began"]),
+        # Guesses find a worker that hangs, but make no deadlock.
+        ([(0, 1), (1, 0), (2, 3)], {"hung": 3, "is_guess": True}, (0, 1, 2), []),
+        # A worker that nobody waits for may take its time.
+        ([(0, 1)], {"hung": 3}, (0, 1, 2, 3), []),
+        # A deadlock across nodes is named, and costs one worker.
+        (DEADLOCK, {}, (0, 1, 3), ["lost rank 2: deadlock", "rank 1 waits for rank 0 in reduce"]),
+    ],
+)
+def test_only_a_worker_that_holds_up_others_is_evicted(pairs, options, staying, reasons):
     world, names, workers = formed()
-    complain(world, workers, (0, 1), (1, 3), (2, 3), hung=3)
+    complain(world, workers, *pairs, **options)
     view = world.view(names[0])
-    assert view.ranks() == (0, 1, 2)
-    assert "lost rank 3: it hangs" in view.reason
-    assert "since forward of step 7 began" in view.reason
-
-
-def test_guesses_find_a_worker_that_hangs_but_make_no_deadlock():
-    world, names, workers = formed()
-    complain(world, workers, (0, 1), (1, 0), (2, 3), hung=3, is_guess=True)
-    assert world.view(names[0]).ranks() == (0, 1, 2)
-
-
-def test_a_worker_that_nobody_waits_for_may_take_its_time():
-    world, names, workers = formed()
-    complain(world, workers, (0, 1), hung=3)
-    assert world.view(names[0]).ranks() == (0, 1, 2, 3)
-
-
-def test_a_deadlock_across_nodes_is_named_and_costs_one_worker():
-    world, names, workers = formed()
-    complain(world, workers, (0, 2), (2, 1), (1, 0), (3, 0))
-    view = world.view(names[0])
-    assert view.ranks() == (0, 1, 3)
-    assert "lost rank 2: deadlock" in view.reason
-    assert "rank 1 waits for rank 0 in reduce" in view.reason
+    assert view.ranks() == staying
+    for reason in reasons:
+        assert reason in view.reason
 
 
 def test_waits_of_an_earlier_view_do_not_count_in_the_next():

@@ -105,6 +105,11 @@ def primary(*peers, **options):
     return node
 
 
+@pytest.fixture
+def node():
+    return follower()
+
+
 def of_kind(actions, kind):
     return [action for action in actions if isinstance(getattr(action, "message", action), kind)]
 
@@ -112,8 +117,7 @@ def of_kind(actions, kind):
 # -- the link to the primary -----------------------------------------------------------------------------------
 
 
-def test_the_hello_says_all_that_a_primary_needs_and_no_report_repeats_it():
-    node = follower()
+def test_the_hello_says_all_that_a_primary_needs_and_no_report_repeats_it(node):
     node.core.workers.death_sign(node.now, "wc", Evidence.EXIT)
     node.gets(NodeCore.link_closed)
     (sent,) = node.gets(NodeCore.dial_connected)
@@ -141,8 +145,7 @@ def test_heartbeats_keep_their_interval_and_tell_the_newest_view():
     assert of_kind(primary("b", "c").runs(1.0), msg.Pulse) == [ToPeer(1, msg.Pulse()), ToPeer(2, msg.Pulse())] * 4
 
 
-def test_a_silent_primary_has_one_lease_from_its_last_message():
-    node = follower()
+def test_a_silent_primary_has_one_lease_from_its_last_message(node):
     node.runs(1.0)
     node.hears(msg.Pulse())
     assert not of_kind(node.runs(TIMEOUTS.suspicion_s), CloseLink)
@@ -151,8 +154,7 @@ def test_a_silent_primary_has_one_lease_from_its_last_message():
 
 
 @pytest.mark.parametrize(("pause_s", "is_forgiven"), [(1.0, False), (1.0 + TICK_S, True)])
-def test_a_pause_of_more_than_half_a_lease_is_not_the_primarys_silence(pause_s, is_forgiven):
-    node = follower()
+def test_a_pause_of_more_than_half_a_lease_is_not_the_primarys_silence(node, pause_s, is_forgiven):
     node.runs(1.5)
     node.now += pause_s
     assert (CloseLink() not in node.gets(NodeCore.tick)) is is_forgiven
@@ -182,14 +184,12 @@ def test_a_peer_that_hangs_up_during_a_dial_is_named():
     assert "a:7000: the peer closed the connection" in node.core.waits_for
 
 
-def test_a_welcome_that_comes_twice_changes_nothing():
-    node = follower()
+def test_a_welcome_that_comes_twice_changes_nothing(node):
     node.hears(msg.NodeWelcome(index=2))
     assert node.runs(TIMEOUTS.heartbeat_s) == [ToPrimary(msg.Pulse(epoch=5))]
 
 
-def test_other_nodes_of_the_host_are_watched_once_their_process_is_known():
-    node = follower()
+def test_other_nodes_of_the_host_are_watched_once_their_process_is_known(node):
     neighbour = replace(entry("b"), host_id="c")
     unknown = replace(entry("d"), host_id="c", pid=0)
     roster = replace(ROSTER, nodes=(entry("a"), neighbour, entry("c"), unknown))
@@ -200,8 +200,7 @@ def test_other_nodes_of_the_host_are_watched_once_their_process_is_known():
 # -- what the primary says -------------------------------------------------------------------------------------
 
 
-def test_a_difference_is_passed_on_if_it_fits_and_else_the_whole_view_is_asked_for():
-    node = follower()
+def test_a_difference_is_passed_on_if_it_fits_and_else_the_whole_view_is_asked_for(node):
     delta = msg.delta_between(view(5), view(6, "ac"))
     assert node.hears(delta) == [ToWorker("wc", delta), MarkInterrupted(range(5, 6))]
     assert node.core.view == view(6, "ac")
@@ -213,8 +212,7 @@ def test_a_difference_is_passed_on_if_it_fits_and_else_the_whole_view_is_asked_f
     assert ToPrimary(msg.Resend()) in newcomer.hears(msg.delta_between(view(1), view(2)))
 
 
-def test_a_stop_of_the_job_goes_to_the_primary_and_from_there_to_all():
-    node = follower()
+def test_a_stop_of_the_job_goes_to_the_primary_and_from_there_to_all(node):
     assert node.gets(NodeCore.stop_job) == [ToPrimary(msg.StopJob())]
     assert not node.core.is_told_to_stop
     node.hears(msg.StopJob())
@@ -250,8 +248,7 @@ def test_a_fenced_member_is_killed_at_once_and_any_other_worker_is_asked_to_stop
 
 
 @pytest.mark.parametrize("turn", msg.Turn)
-def test_a_node_that_is_turned_away_tells_its_workers_and_the_user_why_and_does_nothing_more(turn):
-    node = follower()
+def test_a_node_that_is_turned_away_tells_its_workers_and_the_user_why_and_does_nothing_more(node, turn):
     turned = msg.Turned(turn=turn, reason="because")
     to_worker, record = node.hears(turned)
     assert to_worker == ToWorker("wc", turned)
@@ -280,8 +277,7 @@ def test_a_search_that_finds_nobody_ends_the_node():
     assert "no primary answered at a:7000" in str(node.core.error)
 
 
-def test_a_node_of_a_finished_job_looks_for_no_primary():
-    node = follower()
+def test_a_node_of_a_finished_job_looks_for_no_primary(node):
     node.hears(msg.NewView(view=replace(view(6, ""), finished=True)))
     assert not of_kind(node.gets(NodeCore.link_closed), Dial)
 
@@ -390,8 +386,7 @@ def test_of_two_primaries_the_later_view_wins_and_then_the_larger_name(claim, ou
     assert (actions == [ClosePeer(1), Dial(address("d"))]) is (outcome == "yields")
 
 
-def test_a_claim_does_not_disturb_a_node_that_has_a_primary():
-    node = follower()
+def test_a_claim_does_not_disturb_a_node_that_has_a_primary(node):
     node.hears_peer(9, msg.Claim(node_id="d", address=address("d"), lineage="job", epoch=9))
     assert node.gets(NodeCore.link_closed) == [Dial(address("a"))]
 

@@ -85,8 +85,12 @@ def rows_of(report):
 
 
 @pytest.fixture
-def core():
-    job = Pipeline()
+def job():
+    return Pipeline()
+
+
+@pytest.fixture
+def core(job):
     job.train(11, 1.0)
     job.now += 7.5
     job.enter(SHRUNK, lost=[3], plan="3 workers; shrink: rank 3 will be replaced, but it is not known when")
@@ -146,8 +150,7 @@ def test_the_page_names_what_was_repaired(core):
 
 
 @pytest.mark.parametrize(("healthy_steps", "expected"), [(0, None), (20, 1000), (100, 1000)])
-def test_a_straggler_that_is_not_found_yet_does_not_lower_the_healthy_rate(healthy_steps, expected):
-    job = Pipeline()
+def test_a_straggler_that_is_not_found_yet_does_not_lower_the_healthy_rate(job, healthy_steps, expected):
     job.train(healthy_steps, 1.0)
     job.train(24, 2.0)
     job.relieve_rank_0()
@@ -166,8 +169,7 @@ def test_a_job_that_is_slowed_or_short_of_a_worker_from_its_first_step_has_no_he
     assert [report_of(job.events).throughput.healthy_rate for job in (slowed, short)] == [None, None]
 
 
-def test_a_straggler_that_is_replaced_at_once_is_named_as_the_cause():
-    job = Pipeline()
+def test_a_straggler_that_is_replaced_at_once_is_named_as_the_cause(job):
     job.train(5, 2.0)
     job.emit("slow", 0, target_rank=1, factor=2.0, slow=True)
     job.emit("left", 1)
@@ -178,8 +180,7 @@ def test_a_straggler_that_is_replaced_at_once_is_named_as_the_cause():
     assert [row[-2:] for row in rows_of(report_of(job.events))] == causes
 
 
-def test_a_long_run_keeps_its_periods_and_top_its_present_plan(tmp_path, monkeypatch):
-    job = Pipeline()
+def test_a_long_run_keeps_its_periods_and_top_its_present_plan(job, tmp_path, monkeypatch):
     job.train(350, 1.0)
     job.relieve_rank_0()
     job.train(350, 1.25)
@@ -194,8 +195,7 @@ def test_a_long_run_keeps_its_periods_and_top_its_present_plan(tmp_path, monkeyp
     assert [slot.micro_batches for slot in run.members] == [3, 4, 5, 4]
 
 
-def test_of_many_periods_the_terminal_shows_the_first_and_the_newest():
-    job = Pipeline()
+def test_of_many_periods_the_terminal_shows_the_first_and_the_newest(job):
     for shares in [SHRUNK, EVEN] * 20:
         job.train(2, 1.0)
         job.enter(shares)
@@ -218,8 +218,7 @@ def test_a_loop_counts_a_newcomer_from_its_first_step_and_no_missing_commit_as_a
 
 
 @pytest.mark.parametrize("simulated", [True, False])
-def test_clocks_are_shown_with_their_gain(simulated):
-    job = Pipeline()
+def test_clocks_are_shown_with_their_gain(job, simulated):
     job.emit("clocks", 0, asked_mhz=1100, mhz=1100, settled=True, simulated=simulated)
     job.train(4, 1.0, mhz=1100, step_nominal_s=1.08)
     job.events[-1]["mhz"] = 900
@@ -229,8 +228,7 @@ def test_clocks_are_shown_with_their_gain(simulated):
     assert ("simulated" in period_table(report.throughput, "tokens", 120)) == simulated
 
 
-def test_a_classifier_counts_samples_and_shows_what_it_has_forgotten():
-    job = Pipeline()
+def test_a_classifier_counts_samples_and_shows_what_it_has_forgotten(job):
     for accuracy in (0.1, 0.9, 0.6):
         job.emit("held_out", 1, name="<digits>", loss=1 - accuracy, accuracy=accuracy, samples=300)
         job.train(5, 0.1, tokens=16)

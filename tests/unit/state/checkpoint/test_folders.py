@@ -89,17 +89,19 @@ def test_only_older_checkpoints_of_the_same_run_are_spared(tmp_path: Path):
     assert steps_in(tmp_path) == [20, 40]
 
 
-def test_a_writer_that_the_job_has_left_behind_deletes_no_later_checkpoint(tmp_path: Path):
-    made(tmp_path, 10, 20, 30, run="20260102-000000-a")
-    folders.prune(folders.path_of_step(tmp_path, 20), keep=1)
-    assert steps_in(tmp_path) == [20, 30]
-
-
-def test_a_clock_that_was_set_back_costs_no_new_checkpoint(tmp_path: Path):
-    made(tmp_path, 50, 60, run="20260102-000000-a")
-    made(tmp_path, 10, run="20260101-000000-a")
-    folders.prune(folders.path_of_step(tmp_path, 10), keep=1)
-    assert steps_in(tmp_path) == [10]
+@pytest.mark.parametrize(
+    ("steps_by_day", "written", "keep", "kept"),
+    [
+        pytest.param({2: (10, 20, 30)}, 20, 1, [20, 30], id="a writer that was left behind deletes no later one"),
+        pytest.param({2: (50, 60), 1: (10,)}, 10, 1, [10], id="a clock that was set back costs no new one"),
+        pytest.param({2: (50,), 1: (10, 20)}, 20, 2, [10, 20], id="other runs go first, whichever began later"),
+    ],
+)
+def test_the_checkpoint_just_written_decides_which_stay(tmp_path: Path, steps_by_day, written, keep, kept):
+    for day, steps in steps_by_day.items():
+        made(tmp_path, *steps, run=f"2026010{day}-000000-a")
+    folders.prune(folders.path_of_step(tmp_path, written), keep=keep)
+    assert steps_in(tmp_path) == kept
 
 
 def test_a_whole_checkpoint_of_an_earlier_run_gives_way(tmp_path: Path):
@@ -415,13 +417,6 @@ def test_a_file_is_on_the_disk_before_it_has_its_name(tmp_path: Path, monkeypatc
     monkeypatch.setattr(files, "flush_to_disk", lambda path: flushed.append(path.read_bytes()))
     folders.write_file(tmp_path / "file", lambda file: file.write(b"state"))
     assert flushed == [b"state"]
-
-
-def test_checkpoints_of_other_runs_go_first_whichever_began_later(tmp_path: Path):
-    made(tmp_path, 50, run="20260102-000000-a")
-    made(tmp_path, 10, 20, run="20260101-000000-a")
-    folders.prune(folders.path_of_step(tmp_path, 20), keep=2)
-    assert steps_in(tmp_path) == [10, 20]
 
 
 def test_a_later_training_is_void_only_if_the_one_just_before_it_was_repeated(tmp_path: Path):
