@@ -6,6 +6,7 @@ closed.
 
 import contextlib
 import errno
+import glob
 import mmap
 import os
 import shutil
@@ -20,6 +21,7 @@ UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EINVAL,
 """The error numbers with which file systems refuse an operation that they lack."""
 CLAIM_TIMEOUT_S = 10.0  # after which a writer that has claimed a name is taken for dead
 POLL_S = 0.02
+RANDOM_BYTES = 6  # in the name of a hidden file, as pids repeat on hosts that share a disk
 
 
 def write_file(
@@ -33,7 +35,7 @@ def write_file(
         is_durable: the content is on the disk before the name is, so that a power failure leaves no torn file.
         overwrites: if false, a file that is there stays; of several writers, the first one wins.
     """
-    hidden = path.with_name(f".{path.name}.{os.urandom(6).hex()}")  # pids repeat on hosts that share a disk
+    hidden = path.with_name(f".{path.name}.{os.urandom(RANDOM_BYTES).hex()}")
     try:
         if isinstance(content, str):
             hidden.write_text(content, encoding="utf-8")
@@ -45,7 +47,21 @@ def write_file(
             move_file(hidden, path)
         elif not is_supported(lambda: _link_unless_there(hidden, path)):
             _move_unless_there(hidden, path)
+    except FileNotFoundError as error:
+        is_overtaken = error.filename in (hidden, str(hidden)) and path.exists()  # see `remove_unfinished`
+        if not is_overtaken:
+            raise
     finally:
+        with contextlib.suppress(OSError):
+            hidden.unlink()
+
+
+def remove_unfinished(path: Path) -> None:
+    """Remove the hidden files that killed writers of `path` have left; call this when `path` has been written.
+
+    A writer that still runs loses its file, too. Its write then counts as overwritten by the one before this call.
+    """
+    for hidden in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 2 * RANDOM_BYTES}"):
         with contextlib.suppress(OSError):
             hidden.unlink()
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from elaswave.base.files import remove_unfinished
 from elaswave.errors import ConfigError
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, remote, storage, uploads
@@ -60,6 +61,8 @@ def save(path: Path, value: Any) -> None:
     if not folders.is_remote(path):
         path.parent.mkdir(parents=True, exist_ok=True)
     folders.write_file(path, partial(torch.save, value))
+    if not folders.is_remote(path):
+        remove_unfinished(path)
 
 
 def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from elaswave.base.files import write_file
+from elaswave.state.checkpoint.kept_file import save
 
 
 def test_a_writer_that_fails_leaves_the_old_file_and_nothing_else(tmp_path: Path):
@@ -31,3 +32,9 @@ def test_writers_with_the_same_pid_do_not_mix_their_texts(tmp_path: Path, overwr
 
     write_file(path, write_slowly, overwrites=overwrites)
     assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {"victims": winner}
+
+
+def test_a_save_removes_the_files_of_other_writers_and_none_of_them_fails(tmp_path: Path):
+    (tmp_path / ".a[1].backup").touch()
+    write_file(tmp_path / "a[1]", lambda hidden: (hidden.touch(), save(tmp_path / "a[1]", 7)), is_durable=True)
+    assert sorted(path.stat().st_size > 0 for path in tmp_path.iterdir()) == [False, True]
