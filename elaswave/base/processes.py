@@ -7,6 +7,7 @@ import signal
 import warnings
 from collections.abc import Iterator
 from hashlib import sha256
+from itertools import pairwise
 from pathlib import Path
 
 from elaswave.base.limits import kernel_text
@@ -193,7 +194,8 @@ def port_holder(port: int) -> str:
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit() and _has_open(folder, sockets):
             program, *words = command_of(int(folder.name))
-            first = next((word for word in words if word and not word.startswith("-")), "")
+            positional = (word for before, word in pairwise(["", *words]) if not before.startswith("--"))
+            first = next((word for word in positional if word and not word.startswith("-")), "")
             return f"process {folder.name} ({f'{os.path.basename(program)} {first}'.strip()})"
     return ""
 
