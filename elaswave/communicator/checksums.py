@@ -81,6 +81,7 @@ class Checksums:
     """One member's checksums in one process group. Each of its contexts encloses the launch of an operation."""
 
     def __init__(self, rank: int, members: Sequence[str]) -> None:
+        """Set up one rank's checksums, which detect data that a process group corrupts in transit."""
         self._rank = rank
         self._members = members
         self._size = len(members)

@@ -33,6 +33,7 @@ class BounceBuffers:
     """Pinned buffers that are used in turn; one is free again when the device has finished its copy."""
 
     def __init__(self, device: torch.device, communicator: Communicator) -> None:
+        """Set up a ring of pinned host buffers, still empty, for copies between the device and the host."""
         self._device = device
         self._communicator = communicator
         self._turn = 0
@@ -74,6 +75,7 @@ class HostStaging:
     """The stream and the pinned memory through which a device's tensors reach the built-in transport, and come back."""
 
     def __init__(self, device: torch.device, communicator: Communicator) -> None:
+        """Set up the copy stream and the pinned buffers that stage a device's tensors for a host-only transport."""
         self.device = device
         self.communicator = communicator
         self.copies = HostCopies(device)
@@ -85,6 +87,7 @@ class DeviceGroup(NoMemoryAccess):
     """The collectives of `Group`, for tensors on an accelerator; reductions can also write to host memory."""
 
     def __init__(self, group: Group | TorchGroup, staging: HostStaging) -> None:
+        """Wrap a group that transfers only host memory, so that its collectives take tensors on an accelerator."""
         self._group = group
         self._staging = staging
         self.device = staging.device

@@ -94,6 +94,7 @@ class Communicator:
         timeout_s: float = 60.0,
         on_broken: Callable[[str, str], None] | None = None,
     ) -> None:
+        """Start to listen for connections from other workers. No peer is connected yet, and there is no group."""
         self.timeout_s = timeout_s
         self.inbox = Inbox()
         self._epoch_watch = EpochWatch()
@@ -297,6 +298,8 @@ class Communicator:
         return peer in self._view_addresses and peer not in self._epoch_watch.broken_since_s and peer != self.worker_id
 
     def _wait_until_linked(self, peers: Collection[str]) -> None:
+        """Block until this worker has a connection to each of `peers`."""
+
         def missing() -> list[str]:
             return [peer for peer in peers if peer not in self.links]
 
@@ -482,6 +485,7 @@ class Communicator:
                 self._dial(peer, self._view_addresses[peer])
 
     def _dial(self, peer: str, address: Mapping[str, object]) -> None:
+        """Connect to a peer and begin the handshake; if it can't be reached, report it as possibly failed."""
         try:
             sock = self._listeners.dial(peer, address)
         except OSError as error:
@@ -556,6 +560,7 @@ class Communicator:
             self._on_broken(peer, why)
 
     def _drop(self, link: Link) -> None:
+        """Close a connection, and remove it from the poller and from the tables of connections."""
         if link.is_closed:
             return
         self._links_by_fd.pop(link.fd, None)

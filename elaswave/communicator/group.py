@@ -45,6 +45,7 @@ class Group:
     device = CPU
 
     def __init__(self, communicator: "Communicator", name: str, epoch: int, spec: GroupSpec) -> None:
+        """Create a named group for collectives with the members in `spec`; `epoch` numbers that membership."""
         self.communicator = communicator
         self.name = name
         self.id = zlib.crc32(name.encode())

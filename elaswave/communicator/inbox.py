@@ -31,6 +31,7 @@ class Receive(PendingMessage):
     __slots__ = ("buffer", "received_bytes", "view")
 
     def __init__(self, peer: str, buffer: np.ndarray) -> None:
+        """Track a non-blocking receive from `peer`, which fills `buffer` as the bytes arrive."""
         super().__init__(peer)
         self.buffer = buffer
         self.view = buffer.data
@@ -41,6 +42,7 @@ class Send(PendingMessage):
     __slots__ = ("buffer", "key", "low_priority", "sent_bytes")
 
     def __init__(self, key: Key, buffer: np.ndarray, low_priority: bool) -> None:
+        """Track a non-blocking send of `buffer` to the peer that is the first item of `key`."""
         super().__init__(key[0])
         self.key = key
         self.buffer = buffer
@@ -117,6 +119,7 @@ class Outbox:
     """Incomplete sends per peer. Those of low priority, such as snapshots, never hold up a pipeline's activations."""
 
     def __init__(self, links: Mapping[str, Link], request_link: Callable[[str], None] = lambda _: None) -> None:
+        """Set up the queues of unfinished sends, by priority. `request_link` asks for a connection to a peer."""
         self._links = links
         self._request_link = request_link
         self._urgent: deque[Send] = deque()
@@ -187,6 +190,7 @@ class Inbox:
     """
 
     def __init__(self) -> None:
+        """Set up the tables that match incoming frames with posted receives, and buffer the frames that come early."""
         self.epoch = 0
         self.newest_peer_epoch = 0
         self.num_progress_frames = 0

@@ -29,6 +29,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
     """
 
     def __init__(self, communicator: Communicator, name: str) -> None:
+        """Expose the communicator's group `name` as a process group of `torch.distributed`."""
         group = communicator.group(name)
         super().__init__(group.rank, group.size)  # type: ignore[call-arg]  # the stubs lack this constructor
         self._communicator = communicator

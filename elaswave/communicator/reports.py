@@ -151,6 +151,7 @@ def _encode(value: Any) -> bytes:
 
 
 def read_row(data: bytes) -> Any:
+    """Decode the JSON value that another worker has sent; raise ProtocolError if it is invalid."""
     try:
         return json.loads(data.decode())
     except (ValueError, RecursionError) as error:

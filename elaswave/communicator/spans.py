@@ -143,6 +143,7 @@ def add(parts: Sequence[np.ndarray], out: np.ndarray, dtype: torch.dtype) -> Non
 
 
 def _add_with_numpy(pieces: list[np.ndarray], target: np.ndarray) -> None:
+    """Sum two or more arrays into `target`, strictly from left to right, so that the rounding is reproducible."""
     with np.errstate(all="ignore"):  # as in torch, infinities and overflows raise no warning
         np.add(pieces[0], pieces[1], out=target)
         for piece in pieces[2:]:
@@ -150,6 +151,7 @@ def _add_with_numpy(pieces: list[np.ndarray], target: np.ndarray) -> None:
 
 
 def _add_with_torch(pieces: list[np.ndarray], target: np.ndarray, dtype: torch.dtype) -> None:
+    """Sum byte arrays as elements of `dtype`, from left to right, and write the bytes of the sum to `target`."""
     total = torch.from_numpy(pieces[0].copy()).view(dtype)
     for piece in pieces[1:]:
         total += torch.from_numpy(piece.copy()).view(dtype)

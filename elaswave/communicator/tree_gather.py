@@ -25,6 +25,7 @@ class TreeGather:
     """
 
     def __init__(self, communicator: Communicator, tag: int, worker_ids: Sequence[str], value: bytes) -> None:
+        """Prepare a fault-tolerant all-gather over a tree of `worker_ids`, to which this worker contributes `value`."""
         self._communicator = communicator
         self._tag = tag
         self._worker_ids = worker_ids

@@ -50,6 +50,7 @@ class Streams:
     """
 
     def __init__(self, seed: int) -> None:
+        """Set up counter-based random numbers (Philox) that depend on the sample, not on its worker."""
         self._seed = seed
         self.step = 0
         self.on_reuse: Callable[[], object] | None = None

@@ -70,6 +70,7 @@ class MicroBatches:
     """Chooses the samples of a micro-batch, and loads them."""
 
     def __init__(self, training: Training, dataset: Dataset) -> None:
+        """Prepare to load micro-batches from `dataset`, with its own batching and targets if it defines them."""
         self._training = training
         self._dataset = dataset
         if not len(dataset):
@@ -277,6 +278,7 @@ class ScheduledOptions:
         self._recent = deque([options_of(self._optimizer, self._excluded_options)], maxlen=STEPS_KEPT)
 
     def _advance(self) -> None:
+        """Step the learning rate scheduler once; its TypeError or ValueError is reported as an error in the config."""
         try:
             self._scheduler.step()
         except (TypeError, ValueError) as error:
@@ -387,6 +389,7 @@ class WarmupCosine:
     def __init__(
         self, optimizer: torch.optim.Optimizer, config: Optimizer, steps: int, *, ends_at_min_lr: bool = False
     ) -> None:
+        """Compute each parameter group's peak and final learning rate, and set the rates of the first step."""
         self._groups = optimizer.param_groups
         self._config = config
         self._steps = steps

@@ -41,6 +41,7 @@ class ShardSaver:
     """Gives this worker's shard to the job's checkpoints."""
 
     def __init__(self, member: Member, state: ShardedState, model: Callable[[], "ModelHandle"]) -> None:
+        """Prepare to write this worker's shard of the training state to checkpoints in the background."""
         self._member = member
         self._checkpoints = member.checkpoints
         self._state = state

@@ -89,6 +89,7 @@ class OpenStep:
     """
 
     def __init__(self, clock: Clock) -> None:
+        """Start an empty record of the uncommitted step's progress, from which that step continues after a failure."""
         self._clock = clock
         self._plan = EMPTY_PLAN
         self._tasks = tuple[Task, ...]()
@@ -160,6 +161,7 @@ class PipelineEngine(Engine):
     )
 
     def __init__(self, member: Member) -> None:
+        """Assemble this worker's parts of pipeline-parallel training, and adapt its config to the planner's policy."""
         self.policy = POLICIES[member.config.planner.policy]
         member.config = self.policy.config(member.config)
         config = member.config

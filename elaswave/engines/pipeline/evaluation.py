@@ -90,6 +90,7 @@ class Evaluation:
     """One worker's part in the evaluations of some sets, by name."""
 
     def __init__(self, engine: PipelineEngine, sets: Mapping[str, Dataset]) -> None:
+        """Prepare this worker's part in evaluating the held-out data `sets` on the pipeline, between training steps."""
         self._engine = engine
         self._member = engine.member
         self._sets = sets

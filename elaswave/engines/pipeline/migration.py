@@ -151,6 +151,10 @@ class Migration:
         kept_snapshots: Placements = frozenset(),
         is_join: bool = False,
     ) -> None:
+        """Prepare, but don't start, the resharding of the optimizer state after step `version` into `shards`.
+
+        The transfer overlaps with the computation of the next step; `thread` does its local copies.
+        """
         self.is_join = is_join
         self.weight_bytes = weight_bytes
         self.bytes_received = sum(remap.bytes_received for remap in (shard_remap, sums_remap) if remap is not None)

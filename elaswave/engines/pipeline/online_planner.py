@@ -34,6 +34,7 @@ class OnlinePlanner(Speeds):
     """Makes this worker's plans from the measured costs that all members agree on, and reports its own times."""
 
     def __init__(self, config: Config, governor: Governor) -> None:
+        """Set up the planning of the pipeline from measured layer times and worker speeds; there is no plan yet."""
         super().__init__(config)
         self._governor = governor
         self.present_plan = EMPTY_PLAN

@@ -142,6 +142,7 @@ class LoadedLM:
 
 @torch.no_grad()
 def _evaluate(model: Any, batch: Mapping[str, torch.Tensor]) -> Any:
+    """Run the whole model on a test batch in evaluation mode, as the reference for its split into layers."""
     set_training(model, False)
     try:
         return model(**batch, use_cache=False)

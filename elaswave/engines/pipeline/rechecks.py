@@ -65,6 +65,7 @@ class PipelineRechecks:
     """
 
     def __init__(self, engine: "PipelineEngine") -> None:
+        """Set up the detection of silent data corruption, which recomputes micro-batches and compares the results."""
         self._engine = engine
         self._member = engine.member
         self._members = AllMembers(engine.member)

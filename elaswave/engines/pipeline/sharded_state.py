@@ -276,6 +276,7 @@ class ShardedState:
     """
 
     def __init__(self, settings: Snapshot) -> None:
+        """Start without a shard of the optimizer state; `settings` configure the in-memory copies of other shards."""
         self.weight_digests: tuple[int, ...] = ()
         self._settings = settings
         self._current: LocalShards | None = None

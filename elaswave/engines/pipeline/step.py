@@ -63,6 +63,7 @@ class PipelineStep:
     """The phases that end a step, which `core.step` calls in order, and the results that each leaves for the next."""
 
     def __init__(self, engine: "PipelineEngine") -> None:
+        """Set up the results that pass between the phases of a step, from the gradient reduction to the commit."""
         self._engine = engine
         self._accepted: AcceptedStep | None = None  # the step's loss, norm and rates, once the vote has passed
         self._gradient: torch.Tensor | None = None  # this member's shard of the sum

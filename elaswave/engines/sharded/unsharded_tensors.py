@@ -72,6 +72,7 @@ class UnshardedTensors:
         return [math.sqrt(total) if order == 2 else total ** (1 / order) for total in map(_total, powers)]
 
     def sum(self, tensor: torch.Tensor) -> float:
+        """Return the sum of a sharded tensor's elements, with the same bits on any number of workers. Collective."""
         (terms,) = self._reduce_all_rows(
             "computes a sum", [[tensor]], partial(_concat_per_row, _row_sums), _exact_terms
         )

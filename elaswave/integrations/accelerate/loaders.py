@@ -64,6 +64,7 @@ class RankLoaders:
     """
 
     def __init__(self, loops: Loader, prepare: Callable[[int], Any]) -> None:
+        """Set up a cache of Accelerate's prepared data loaders by rank; `prepare` makes the loader of a given rank."""
         self.loops = loops
         self._prepare = prepare
         self._by_rank = dict[int, Any]()

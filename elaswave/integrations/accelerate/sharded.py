@@ -149,6 +149,7 @@ class ShardedModels:
         deepspeed: DeepSpeedPlugin | None = None,
         fsdp: Any = None,
     ) -> None:
+        """Keep the settings of Accelerate's FSDP or DeepSpeed plugin, by which `prepare` shards models."""
         self.sharding = sharding
         self.deepspeed = deepspeed
         self.gradient_norm: torch.Tensor | None = None

@@ -24,6 +24,7 @@ class RankShare:
     """A rank's share of an evaluation, from a loader that Accelerate has prepared for that rank."""
 
     def __init__(self, config: Any, loader: DataLoader, rank: int, ranks: int) -> None:
+        """Let Accelerate shard an evaluation loader for process `rank` of `ranks`."""
         self._generator = torch.Generator()
         self._rank = rank
         self._is_stream = isinstance(loader.dataset, IterableDataset)
@@ -74,6 +75,7 @@ class DispatchedShare:
     """
 
     def __init__(self, config: Any, loader: DataLoader, rank: int, ranks: int) -> None:
+        """Emulate Accelerate's `dispatch_batches` for process `rank` of `ranks`, with its own copy of the loader."""
         self._loader = copy.copy(loader)
         vars(self._loader)["_iterator"] = None  # persistent loader processes would keep their old rank
         self._rank = rank

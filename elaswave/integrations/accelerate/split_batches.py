@@ -31,6 +31,7 @@ class SplitSampler(Sampler[Any]):
     """The batches of the `BatchSamplerShard` of each rank, from one pass over the script's batch sampler."""
 
     def __init__(self, loader: Any, ranks: int) -> None:
+        """Wrap the loader's batch sampler to split each batch among `ranks` processes, as `split_batches` does."""
         self.whole_batches = loader.batch_sampler
         self.batch_size = self.whole_batches.batch_size // ranks
         self._dataset = loader.dataset
@@ -69,6 +70,7 @@ class SplitStream(DataLoader):
     """A loader of the ranks' parts of a stream's batches, split after collation if `is_dispatched`, else before."""
 
     def __init__(self, loader: Any, ranks: int, *, is_dispatched: bool) -> None:
+        """Copy an iterable data set's loader to split each batch among `ranks` processes, as `split_batches` does."""
         vars(self).update(vars(loader), _iterator=None)
         self.ranks = ranks
         self.is_dispatched = is_dispatched

@@ -77,6 +77,7 @@ class Checkpoints:
     """
 
     def __init__(self, recipe: Any, job: Job, parallelism: ExpertParallelism | None) -> None:
+        """Prepare to save and load the checkpoints of a NeMo Automodel recipe, together with the job's progress."""
         self._recipe = recipe
         self._parallelism = parallelism
         self._degree = parallelism.group_mesh.size() if parallelism else 1

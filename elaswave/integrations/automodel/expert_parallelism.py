@@ -42,6 +42,7 @@ class ExpertParallelism:
     """
 
     def __init__(self, grid: Grid, device: torch.device) -> None:
+        """Build the device mesh of replicas, shards and expert-parallel ranks for a mixture of experts."""
         shape = grid.replicas, grid.shards, grid.experts
         mesh = init_device_mesh(device.type, shape, mesh_dim_names=(REPLICAS, SHARDS, EXPERTS))
         self.group_mesh = mesh[EXPERTS]

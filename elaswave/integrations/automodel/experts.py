@@ -64,6 +64,7 @@ class Routers:
     """
 
     def __init__(self, model: nn.Module) -> None:
+        """Find the model's MoE gates that balance their load by a bias, and whether any gate has an auxiliary loss."""
         self._model: Any = model
         gates = [module for module in model.modules() if isinstance(module, layers.Gate)]
         self.have_losses = any(gate.aux_loss_coeff > 0 for gate in gates)

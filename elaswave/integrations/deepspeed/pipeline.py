@@ -66,6 +66,7 @@ class WithForward(nn.Module):
     """A module with another forward function, and its parameters under the same names."""
 
     def __init__(self, inner: nn.Module, forward_fn: Callable[[nn.Module, Any], Any]) -> None:
+        """Wrap `inner` to run `forward_fn` instead of its `forward`, without changing the names of its parameters."""
         super().__init__()
         keep_attributes(inner, self)
         self._inner = (inner,)  # a tuple, so that it does not count as a part of this module

@@ -1,4 +1,4 @@
-"""The barriers of a script and its framework, each served in the way that fits its place in the script.
+"""Implements the barriers of a script and its framework: before a training, in a batch, between steps, and after it.
 
 A barrier waits for all workers that have not failed. It doesn't wait in a batch of a smaller job, or in a batch that is
 repeated for a check. A framework's barrier also doesn't wait where the script sees a single process.
@@ -32,6 +32,7 @@ class Barriers:
     """
 
     def __init__(self, world: "World", role: Role, before: exchange.BeforeTraining) -> None:
+        """Set up the replacement for the barriers of a script; `before` runs those that precede the first training."""
         self._world = world
         self._role = role
         self._before = before
@@ -41,7 +42,7 @@ class Barriers:
 
     @contextmanager
     def skipped(self) -> Iterator[None]:
-        """Let barriers pass in this context, as in hooks that one worker calls alone to take or load a state."""
+        """Make barriers no-ops in this context, as in hooks that one worker calls alone to take or load a state."""
         with assigned(self, _are_skipped=True):
             yield
 
@@ -94,7 +95,7 @@ class Barriers:
             self._try_to_meet()
 
     def meet(self) -> None:
-        """Wait for all workers, whoever calls, unless barriers are `skipped`."""
+        """Run a barrier among all workers, for the script or its framework, except within the context `skipped`."""
         if not (self._are_skipped or self._try_to_meet()):
             self.wait_for_workers()
 
@@ -117,9 +118,9 @@ class Barriers:
 
     @contextmanager
     def going_first(self, is_first: bool, patience_s: float) -> Iterator[None]:
-        """Let the ranks that are first run this context before the others begin it. A nested one adds no barrier.
+        """Implement `main_process_first`: ranks with `is_first` run this context before the others begin it.
 
-        After a training, the others wait for up to `patience_s`.
+        A nested context adds no barrier. After a training, the others wait for up to `patience_s`.
         """
         if self._is_in_turn or self._are_skipped:
             yield
@@ -169,5 +170,8 @@ class Barriers:
         return True
 
     def _barrier(self) -> object:
-        """Return a barrier's entry for the journal. This method's name appears in messages about waiting workers."""
+        """Return what is recorded of a barrier, for a new worker that replays the script.
+
+        This method's name appears in messages about waiting workers.
+        """
         return exchange.ALL_HAVE_COME if self._world.collectives.has_divided_loop else None

@@ -1,4 +1,4 @@
-"""The gathers and broadcasts of a script, each served in the way that fits its place in the script."""
+"""Implements a script's gathers and broadcasts: before a training, in a batch, between steps, and after it."""
 
 import copy
 import threading
@@ -80,13 +80,14 @@ class Collectives:
 
     @property
     def can_meet_outside(self) -> bool:
-        """Whether this is a place before or after a training at which the script may call a collective."""
+        """Whether the script is before or after a training, in code where it may call a collective."""
         return bool(hidden_variables) and self._world.loop is None and self._world.is_with_others
 
     def offer(self, rank: int, parts: list[Any]) -> exchange.Values:
         """All-gather a list among the surviving workers, before or after a training; return the lists by rank.
 
-        Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
+        The workers exchange the results of a distributed evaluation with it. Call this only where `can_meet_outside`.
+        A list that can't be sent arrives empty.
         """
         if (membership := self._world.interim_membership) is not None:
             return exchange.offer_after_training(membership, rank, parts)
@@ -136,7 +137,7 @@ class Collectives:
         return self._for_all_ranks(call, values or {rank: value})
 
     def _meet_in_early_loop(self) -> None:
-        """Run a barrier in place of a collective in an undivided evaluation before the first training.
+        """Run a barrier in place of a collective in an unsharded evaluation before the first training.
 
         Each worker has the batches of all ranks there.
 

@@ -123,6 +123,7 @@ class DealtSamples(Sampler[int]):
         return self._size
 
     def __iter__(self) -> Iterator[int]:
+        """Yield the indices so that successive batches are those of successive ranks under a `DistributedSampler`."""
         in_full_rounds = self._size - self._size % self._round_size
         for start in range(0, in_full_rounds, self._round_size):
             for rank in range(self._ranks):

@@ -86,6 +86,7 @@ class DefaultGroup:
     """
 
     def __init__(self, world: World, role: Role, has_framework: Callable[[], bool]) -> None:
+        """Prepare to substitute the default process group of `torch.distributed`, and keep torch's own accessor."""
         self._world = world
         self._role = role
         self._has_framework = has_framework

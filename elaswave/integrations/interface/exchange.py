@@ -139,7 +139,7 @@ def _device() -> torch.device:
 
 
 def were_others_divided(loop: Loop) -> bool:
-    """Return, in a replay, whether the other workers sharded the following evaluation's data by rank.
+    """Return, while a new worker replays the script, whether the others sharded the next evaluation's data by rank.
 
     They did while every rank had a worker. A recorded collective tells it also where a rank has failed since the last
     step.
@@ -151,7 +151,7 @@ def were_others_divided(loop: Loop) -> bool:
 
 
 def was_loop_divided(loop: Loop) -> bool:
-    """Return, in a replay, whether the next collective or barrier was called with each rank's own batches."""
+    """Return, while a new worker replays the script, whether the next collective or barrier had data split by rank."""
     event = loop.replay.peek(takes_pending=True)
     if event is not None and event.kind == ReplayKind.RESULT:
         return event.values[0] == ALL_HAVE_COME
@@ -159,7 +159,7 @@ def was_loop_divided(loop: Loop) -> bool:
 
 
 def note_divided_loop_after(membership: InterimMembership) -> None:
-    """Create a marker file that tells later workers that the ranks divide their loops after this training."""
+    """Create a marker file that tells later workers that the ranks split their data after this training."""
     if (mark := _mark_of_division(membership)) is not None:
         with suppress(OSError):
             mark.parent.mkdir(exist_ok=True)
@@ -311,7 +311,7 @@ class BeforeTraining:
     _offer_bytes_left: int = SHARE_BYTES_MAX
 
     def begin_share(self) -> None:
-        """Switch to the higher limits for a rank's share of an evaluation, which may gather in every batch."""
+        """Raise the limits on collectives for an evaluation sharded by rank, which may gather in every batch."""
         if self._share_bytes_left is None:
             self._share_bytes_left = SHARE_BYTES_MAX
 
@@ -339,9 +339,10 @@ class BeforeTraining:
         return {rank: states.from_text(text, _device()) for rank, text in texts.items()} or None
 
     def offer(self, parts: list[Any], job: Job | None) -> Values:
-        """All-gather a list through files in the run folder, and return the lists by rank; see `Collectives.offer`.
+        """All-gather a list of evaluation results through files in the run folder; return the lists by rank.
 
-        These lists have a size limit of their own, so that they leave room for the script's collectives.
+        These lists have a size limit of their own, so that they leave room for the script's collectives. A list that
+        can't be sent arrives empty.
         """
         folder = arrival.first_folder()
         assert folder is not None
@@ -428,7 +429,7 @@ class AfterTraining:
         self._divided_before = 0  # that index, if the ranks have divided an evaluation since the last training
 
     def begin_share(self, membership: InterimMembership) -> None:
-        """Note that the ranks divide an evaluation, so that later collectives raise an error if a rank is missing."""
+        """Note that an evaluation is sharded by rank, so that later collectives raise an error if a rank is missing."""
         self._divided_before = membership.training_index
 
     def exchange(
@@ -480,18 +481,19 @@ def restart_after_training(membership: InterimMembership, call: str) -> None:
 
 
 def offer_after_training(membership: InterimMembership, rank: int, parts: list[Any]) -> Values:
-    """Exchange a list after a training, and return the lists by rank; see `Collectives.offer`.
+    """All-gather a list of evaluation results among the workers that survive a training; return the lists by rank.
 
-    Later workers don't come here, so nothing is counted or left for them.
+    A list that can't be sent arrives empty. Workers that start later don't come here, so nothing is counted or left
+    for them.
     """
     text = states.as_text([OFFER, rank, parts], VALUE_BYTES_MAX) or _text_of(OFFER, [OFFER, rank, []], VALUE_BYTES_MAX)
     return dict(_gather_after(membership, OFFER, text))
 
 
 def check_none_has_failed() -> None:
-    """Raise ConfigError if a worker has failed, so that an evaluation after the training lacks its share.
+    """Raise ConfigError if a worker has failed, so that an evaluation after the training lacks that rank's batches.
 
-    A rank calls this after its own share. It waits for nobody, as a worker may evaluate alone.
+    A rank calls this after its own batches. It waits for nobody, as a worker may evaluate alone.
     """
     membership = interim_membership()
     if membership is None or not membership.has_state:

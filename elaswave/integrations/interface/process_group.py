@@ -178,6 +178,7 @@ class RankGroup(_AnyGroup):
         workers: Callable[[], dist.ProcessGroup | None],
         ranks: Sequence[int] | None = None,
     ) -> None:
+        """Create a process group of the script's logical `ranks` (None for all), whichever workers run them."""
         RANK_GROUP.check()
         super().__init__(0, world.job_size)
         self._world = world

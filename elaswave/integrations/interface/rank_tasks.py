@@ -69,6 +69,7 @@ class RankTasks:
     """
 
     def __init__(self) -> None:
+        """Start an empty record of work that only certain ranks do, to warn if one of them fails before it is done."""
         self.on_open: Callable[[], None] = lambda: None
         self._workers_by_warning = dict[str, set[str]]()
         self._witness_ids: Sequence[str] = ()  # the workers that may warn; one that joins later knows of no task

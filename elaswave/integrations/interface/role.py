@@ -27,6 +27,7 @@ class Role:
     """
 
     def __init__(self, is_main_at_start: Callable[[], bool]) -> None:
+        """Set up the tracking of whether this is the main process, which logs and saves; a failure can change that."""
         self._is_main_at_start = is_main_at_start
         self._is_main: bool | None = None
         self._job: Callable[[], Job | None] = lambda: None

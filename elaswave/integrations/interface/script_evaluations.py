@@ -24,6 +24,7 @@ class ScriptEvaluations:
     """
 
     def __init__(self, world: World, role: Role) -> None:
+        """Set up the tracking of a script's own evaluation loops, whose results it may gather afterwards."""
         self._world = world
         self._role = role
         self._collectives = world.collectives

@@ -33,6 +33,7 @@ class Subgroups:
     """
 
     def __init__(self, world: "World", role: Role) -> None:
+        """Start an empty record of the script's process groups of only some ranks, which prevent shrinking."""
         self._world = world
         self._role = role
         self.has_script_loop = False

@@ -132,6 +132,7 @@ class StepSize:
     """
 
     def __init__(self, accumulation: int, world: World) -> None:
+        """Start with the script's gradient `accumulation`; a checkpoint of an earlier release may override it."""
         self._world = world
         self.accumulation = accumulation
         self.kept: list[Any] | None = None

@@ -60,6 +60,7 @@ def _accumulation_of_run(trainer: Any, position: Mapping[str, Any], workers: int
 
 
 def _batches_in_epoch(trainer: Any) -> int:
+    """Return the length of a Trainer's training loader; `ENDLESS` for an iterable data set or one without a length."""
     if isinstance(trainer.train_dataset, IterableDataset):  # its batches are counted through all passes
         return ENDLESS
     try:

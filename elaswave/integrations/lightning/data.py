@@ -50,6 +50,7 @@ class Epoch:
     """The length and order of an epoch of a training loader, for the number of workers that the job started with."""
 
     def __init__(self, trainer: Any, loader: DataLoader, workers: int) -> None:
+        """Work out how many batches an epoch of `loader` has under Lightning's DDP on `workers` processes."""
         self._trainer = trainer
         self._loader = loader
         self._accumulate: int = trainer.accumulate_grad_batches

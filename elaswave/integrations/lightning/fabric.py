@@ -71,6 +71,7 @@ class RankShare:
     """A rank's part of an evaluation, from Fabric's own sampler."""
 
     def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
+        """Shard an evaluation loader for process `rank` of `ranks` with Fabric's sampler, unless it is a stream."""
         self.loader: Any = loader
         self._rank = rank
         # A stream may divide itself by rank, so its persistent loader processes can't be reused.

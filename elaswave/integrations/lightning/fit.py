@@ -69,6 +69,7 @@ class Fit:
     """
 
     def __init__(self, strategy: "TrainerStrategy", until_teardown: ExitStack) -> None:
+        """Prepare to run `Trainer.fit` in the elastic job; closing `until_teardown` restores the Trainer."""
         self._strategy = strategy
         self._until_teardown = until_teardown
         self._loader: Any = None  # the `StepLoader` of the job's present loop

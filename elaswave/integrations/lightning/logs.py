@@ -142,6 +142,7 @@ class DirectRows:
     """
 
     def __init__(self, trainer: Any, is_unlogged: Callable[[], bool]) -> None:
+        """Set up a buffer for metrics that go directly to a logger, in case the main process fails."""
         self._trainer = trainer
         self._is_unlogged = is_unlogged
         self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
@@ -248,6 +249,7 @@ class StepLog:
     """What a module logs in the batches of a step, for the `workers` that the run has started with."""
 
     def __init__(self, module: Any, workers: int, on_metric_object: Callable[[str], None]) -> None:
+        """Prepare to collect what a LightningModule passes to `self.log` over all batches of an optimizer step."""
         self._on_metric_object = on_metric_object
         self._module = module
         self._workers = workers

@@ -33,6 +33,7 @@ class RankLoaders:
     """
 
     def __init__(self, trainer: Any, given: DataLoader, ranks: int) -> None:
+        """Set up a cache of the validation or test loaders that DDP would derive from `given` for each of `ranks`."""
         self.given = given
         self._ranks = ranks
         self._stage = trainer.state.stage

@@ -38,6 +38,7 @@ class ShownPlugin:
     """The FSDP plugin that a script sees in Accelerate's state: the `given` one, or one built from `sharding`."""
 
     def __init__(self, sharding: Sharding, given: Any = None) -> None:
+        """Choose the FSDP plugin that a script sees in Accelerate's state: `given`, or one built from `sharding`."""
         self._plugin = given or _plugin_for(sharding)
         self._wraps_declared_blocks = sharding.wrapping is Wrapping.BLOCKS and not sharding.block_classes
         if sharding.bf16:
@@ -66,6 +67,7 @@ def remove_plugin() -> Any:
 
 @contextmanager
 def without_plugin() -> Iterator[None]:
+    """Hide the FSDP plugin from Accelerate's global state in this context, so that code takes its path without FSDP."""
     plugin = remove_plugin()
     try:
         yield

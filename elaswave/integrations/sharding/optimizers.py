@@ -72,6 +72,7 @@ class WarmupCosineLR(_Warmup):
     cos_min_ratio: float = 0.0001
 
     def rate(self, iteration: int, optimizer_rate: float) -> float:
+        """Return the learning rate at `iteration`: a warm-up to `optimizer_rate`, followed by a cosine decay."""
         if iteration < 0:
             return 0.0
         if iteration < self.warmup_end:

@@ -141,6 +141,7 @@ def load_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
 
 
 def _states_of(model: nn.Module, owners: Owners) -> dict[str, Any]:
+    """Return the state dict of each module or optimizer in `owners`, in the form that distributed checkpoints use."""
     return {
         key: get_model_state_dict(owner) if isinstance(owner, nn.Module) else get_optimizer_state_dict(model, owner)
         for key, owner in owners.items()

@@ -87,6 +87,7 @@ class ZeroEngine:
         return self.module(*args, **options)
 
     def __getattr__(self, name: str) -> Any:
+        """Forward public attributes to the model, as DeepSpeed's engine does; report others as unsupported."""
         if name.startswith("_"):
             raise AttributeError(name)
         if hasattr(self.module, name):
@@ -141,6 +142,8 @@ class ZeroEngine:
     def save_16bit_model(
         self, save_dir: str, save_filename: str = "pytorch_model.bin", exclude_frozen_parameters: bool = False
     ) -> bool:
+        """Save the unsharded weights to one file on the main worker. With ZeRO-3, all workers must call this."""
+
         def write(weights: dict[str, Any]) -> None:
             Path(save_dir).mkdir(parents=True, exist_ok=True)
             torch.save(weights, Path(save_dir, save_filename))

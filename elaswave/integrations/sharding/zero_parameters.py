@@ -102,6 +102,7 @@ class Accessors:
 
     @as_shards()
     def set_full_hp_param(self, value: torch.Tensor, parameter: nn.Parameter, key: str | None = None) -> None:
+        """Set a parameter's master weight, or its optimizer state `key`, from an unsharded `value`."""
         if key is None and (master := master_of(parameter)) is not None:
             master.assign(value.reshape(parameter.shape))
         else:

@@ -40,6 +40,7 @@ class Checkpoints:
     """Saves and loads through torchtitan's checkpoint `manager`, with `stream` in place of its data loader."""
 
     def __init__(self, manager: Any, job: Job, stream: RankStream, dims: ParallelDims) -> None:
+        """Patch torchtitan's checkpoint `manager` to save and load the data loader states of all ranks."""
         self._manager = manager
         self._job = job
         self._stream = stream

@@ -52,6 +52,7 @@ class Reader:
     """The loader of one rank, opened at a bookmark."""
 
     def __init__(self, loader: Any, bookmark: Bookmark) -> None:
+        """Resume one rank's data loader from `bookmark`: the number of batches read, and the encoded loader state."""
         self.loader = loader
         self.batches_read, text = bookmark
         self.has_ended = False
@@ -89,6 +90,7 @@ class RankStream(Stream, IterableDataset):
     """
 
     def __init__(self, build: Callable[[int, int], Any], num_loaders: int) -> None:
+        """Combine the loaders of `num_loaders` data-parallel ranks into one stream; `build(rank, ranks)` makes each."""
         super().__init__()
         self._build = build
         self.num_loaders = num_loaders

@@ -31,6 +31,7 @@ class Proxy:
         return getattr(self.viewed, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
+        """Set an overridden attribute on this object, and any other attribute on the wrapped object."""
         if name in vars(self):
             vars(self)[name] = value
         else:

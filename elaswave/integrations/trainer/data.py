@@ -32,6 +32,10 @@ class EpochData:
     """
 
     def __init__(self, prepared: Any, workers: int, group_size: int, *, loads_by_rank: bool) -> None:
+        """Unwrap a Trainer's prepared loader, and find how many batches of an epoch the data-parallel ranks use.
+
+        Each `group_size` of the `workers` get the same batches.
+        """
         self._loads_by_rank = loads_by_rank
         self._prepared = prepared
         self._workers = workers

@@ -30,6 +30,7 @@ class FsdpState:
     """
 
     def __init__(self, trainer: Any, sharding: Sharding, *, generates: bool) -> None:
+        """Build the FSDP plugin for a Trainer; expose it now unless the Trainer generates or overrides `__init__`."""
         self._trainer = trainer
         self._generates = generates
         self.plugin = ShownPlugin(sharding)

@@ -113,6 +113,7 @@ class Preparation:
     """Replaces `prepare_data_loader` of a Trainer's accelerator."""
 
     def __init__(self, accelerator: Any, group_size: int) -> None:
+        """Keep the accelerator's own `prepare_data_loader` and its settings, as this object replaces that method."""
         self._prepare = accelerator.prepare_data_loader
         self._config = accelerator.dataloader_config
         self._group_size = group_size

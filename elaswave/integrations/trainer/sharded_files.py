@@ -64,6 +64,7 @@ class ShardedFiles:
     """
 
     def __init__(self, trainer: Any, job: Job, sharding: Sharding) -> None:
+        """Prepare a Trainer's sharded model for saving, and let models and optimizer load unsharded state dicts."""
         self._trainer = trainer
         self._job = job
         self._sharding = sharding
@@ -88,6 +89,7 @@ class ShardedFiles:
     # -- loading ---------------------------------------------------------------------------------------------------
 
     def load_shards(self, folder: Path) -> None:
+        """Load this worker's shards of the models and optimizer from a checkpoint of any number of workers."""
         trainer = self._trainer
         optimizers = [trainer.optimizer.optimizer]
         self.check_frozen = framework_checkpoints.load_shards(

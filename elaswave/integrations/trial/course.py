@@ -100,6 +100,7 @@ class Course:
     """
 
     def __init__(self, plan: TrialPlan) -> None:
+        """Set up the control of one worker in a short trial run of a script, which stops it where `plan` says."""
         self._plan = plan
         self._is_reporter = plan.seeks_checkpoint and os.environ.get("RANK") == "0"  # it watches for checkpoints
         self._watch: CheckpointWatch | None = None

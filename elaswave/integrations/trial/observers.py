@@ -149,6 +149,7 @@ class LightningObserver:
     """A callback of Lightning. It has no hooks for batches: with those, a script that accumulates would fall back."""
 
     def __init__(self, recorder: Recorder) -> None:
+        """Set up a callback that reports Lightning's training and validation metrics to `recorder` in a trial run."""
         self._recorder = recorder
         # Whether each metric is of the training or of the validation: `callback_metrics` mixes both.
         self._subjects = dict[str, Subject]()
@@ -185,6 +186,7 @@ class LoopObserver:
     """
 
     def __init__(self, recorder: Recorder, running_loaders: Callable[[], list[Any]]) -> None:
+        """Prepare to report a script's calls of an `Accelerator` or a `Fabric` to `recorder` in a trial run."""
         self._recorder = recorder
         self._running_loaders = running_loaders
         self._torch: Any = sys.modules["torch"]

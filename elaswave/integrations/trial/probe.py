@@ -86,6 +86,7 @@ class Probe:
     """A hook of all optimizers that writes a `Measurement` of each update."""
 
     def __init__(self, plan: TrialPlan, course: Course, torch: Any) -> None:
+        """Set up the optimizer hook that measures each update in a trial run of a script."""
         self._course = course
         self._plan = plan
         self._torch = torch

@@ -85,6 +85,7 @@ class Session:
     """
 
     def __init__(self, timeout_s: float) -> None:
+        """Set up an HTTP session for a generation server, whose requests time out and can be abandoned."""
         self._timeout_s = timeout_s
         self._abandoned = Future[None]()
         self.failure: str | None = None
@@ -118,6 +119,7 @@ class Call:
     """A piece of work with a server, which begins at once in a thread. `work` gets the session for its requests."""
 
     def __init__(self, url: str, work: Callable[[Session], Any], timeout_s: float) -> None:
+        """Start `work` with the generation server at `url` in a background thread, with a deadline of `timeout_s`."""
         self._url = url
         self._deadline = Deadline(timeout_s)
         self._session = Session(timeout_s + HANG_S)  # frees the thread of a request that was left behind

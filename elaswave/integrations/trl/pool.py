@@ -114,6 +114,8 @@ class ServerPool:
     # -- what TRL asks -----------------------------------------------------------------------------------------
 
     def generate(self, prompts: Sequence[Any], features: Sequence[Any] | None = None, **options: Any) -> dict[str, Any]:
+        """Generate completions for `prompts` on the pool's vLLM servers, with the interface of TRL's client."""
+
         def question(part: slice, client: Any) -> Any:
             return client.generate(prompts[part], features and features[part], **options)
 

@@ -157,6 +157,7 @@ class Rollouts(TrainerSteps):
     """
 
     def __init__(self, trainer: Any, job: Job, schedule: Schedule) -> None:
+        """Set up the training steps of a TRL trainer that generates completions for each batch to learn from."""
         super().__init__(trainer, job, schedule.workers)
         self.batches_per_step = schedule.batches_per_step
         self.micro_steps = schedule.micro_steps

@@ -136,6 +136,7 @@ class Server:
     """
 
     def __init__(self, url: str, group_port: int) -> None:
+        """Describe a vLLM server without connecting to it; `group_port` is for the group that sends it the weights."""
         self.url = url
         self.loss: ServerLost | None = None
         self._group_port = group_port

@@ -56,6 +56,7 @@ def _damage_of(folder: Path) -> str:
 
 
 def _damage_of_deepspeed(folder: Path) -> str:
+    """Describe the first corrupt `.pt` file of a DeepSpeed checkpoint; return an empty string if there is none."""
     for file in sorted(folder.rglob("*.pt")):
         try:
             _check_file(file)
@@ -80,6 +81,7 @@ def _check_file(path: Path) -> None:
 
 
 def _check_pieces(path: Path, spans: Iterable[tuple[int, int]]) -> None:
+    """Verify the checksums of the `torch.save` archives in a distributed checkpoint's file, each at (start, length)."""
     with path.open("rb") as file:
         for start, length in spans:
             file.seek(start)

@@ -87,6 +87,7 @@ def run_of(folder: Path) -> str | None:
 
 
 def _run_in(manifest: bytes) -> str | None:
+    """Return the run that a checkpoint's manifest names: empty if it names none, and None if it is invalid."""
     try:
         return str(json.loads(manifest).get("run", ""))
     except (ValueError, AttributeError, RecursionError):

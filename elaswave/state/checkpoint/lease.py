@@ -117,6 +117,7 @@ class Lease:
         pids: Callable[[], Sequence[int]] = tuple,
         on_wait: Callable[[str], object] = lambda message: None,
     ) -> None:
+        """Prepare a lease that keeps other jobs from writing checkpoints to `folder`; it isn't acquired yet."""
         self.folder = folder
         self.timing = IN_STORE if remote.is_remote(records) else ON_FUSE if storage.is_fuse(records) else ON_DISK
         self.has_waited = False  # it has had to wait for another job's lease

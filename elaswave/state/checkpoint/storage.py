@@ -101,6 +101,7 @@ def _succeeds(operation: Callable[[], object]) -> bool:
 
 @contextmanager
 def _trial_folder(parent: Path) -> Iterator[Path]:
+    """Create a temporary folder in `parent` for this context, in which to test what the file system supports."""
     trial = parent / trial_name()
     trial.mkdir()
     try:

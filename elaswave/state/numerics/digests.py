@@ -169,6 +169,7 @@ def whole_piece(name: str, shape_and_dtype: ShapeAndDtype, *, as_float32: bool) 
 def _whole_pieces(
     names: tuple[str, ...], shapes_and_dtypes: tuple[ShapeAndDtype, ...], as_float32: bool
 ) -> tuple[Piece, ...]:
+    """Describe each named tensor as one unsliced input of a checksum."""
     return tuple(
         whole_piece(name, shape_and_dtype, as_float32=as_float32)
         for name, shape_and_dtype in zip(names, shapes_and_dtypes, strict=True)

@@ -136,6 +136,7 @@ class MagnitudeReader(Generic[Key]):
     """Passes the largest magnitudes of gradients to a method: at once on the host, from a device with other reads."""
 
     def __init__(self, callback: Callable[[Key, float], None]) -> None:
+        """Prepare to pass each gradient's largest magnitude to `callback`; values on a device are read together."""
         # a cycle would keep the owner's sums in memory until a garbage collection
         self._callback = WeakMethod(callback)
         self._keys = list[Key]()

@@ -349,12 +349,15 @@ class DeviceOptimizer(ShardedOptimizer):
     """
 
     def __init__(self, rule: UpdateRule, ranges: Sequence[Range], device: torch.device) -> None:
+        """Set up the optimizer of a ZeRO shard on `device`, with a stream that copies its state to the host."""
         self.device = device
         self._copy_stream = torch.Stream(device)
         self._arrivals: dict[int, Arrivals] = {}  # by slot
         super().__init__(rule, ranges, allocate=partial(pinned, device=device))
 
     def _make_working_slots(self) -> list[ShardSlot]:
+        """Allocate two buffers on the device for the shard's weights and state, so that a step can be rolled back."""
+
         def allocate_on_device(size: int, dtype: torch.dtype) -> torch.Tensor:
             return torch.zeros(size, dtype=dtype, device=self.device)
 
@@ -437,6 +440,7 @@ class DeviceOptimizer(ShardedOptimizer):
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
+        """Step the shard on the device, and start to copy the new state to the host."""
         index, _ = self._prepare_step()
         super()._step_in_place(optimizer, gradient.to(self.device, non_blocking=True), scale, start)
         self._copy_to_host(index)

@@ -142,6 +142,7 @@ class Remap:
                 self._packed.append((peer, messages[key]))
 
     def send(self) -> None:
+        """Start non-blocking sends of the packed messages, which carry parts of shards to their new owners."""
         self._sends += [
             self._group.isend(message, peer, self._tag, low_priority=self._is_low_priority)
             for peer, message in self._packed

@@ -245,6 +245,7 @@ class _Trial:
     def __init__(
         self, make: MakeOptimizer, options: Sequence[Mapping[str, Any]], lengths: tuple[int, ...], device: torch.device
     ) -> None:
+        """Build the optimizer on a few random parameters, to test what state it keeps and whether it can be sharded."""
         self._make = make
         self._options = options
         self._device = device
@@ -255,6 +256,7 @@ class _Trial:
         self.initial_groups = [dict(group) for group in self.optimizer.param_groups]
 
     def _make_optimizer(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
+        """Build the optimizer with a group for each list of `parameters`; raise ConfigError if it rejects them."""
         try:
             return self._make(with_options(parameters, self._options))
         except ConfigError:
@@ -390,6 +392,7 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
 
 
 def _has_parameters(value: object) -> bool:
+    """Return whether a value is a parameter or an optimizer, or a container that has one at any depth."""
     if isinstance(value, Mapping):
         return _has_parameters([*value.keys(), *value.values()])
     if isinstance(value, torch.optim.Optimizer | nn.Parameter):

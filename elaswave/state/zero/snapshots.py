@@ -79,6 +79,7 @@ class ShardSnapshot:
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int) -> ShardSlot:
+        """Return the shard's copied weights and optimizer state after step `version`, or raise KeyError."""
         for slot in (self._complete, self.other_slot):
             if slot.version == version:
                 return slot

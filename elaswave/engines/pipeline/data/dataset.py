@@ -82,6 +82,7 @@ class TokenDataset:
         return num_samples(self.num_tokens, self.sequence_length)
 
     def sample(self, index: int) -> torch.Tensor:
+        """Return sample `index` as `sequence_length + 1` tokens: the inputs, and the last next-token target."""
         start = index * self.sequence_length
         tokens = self._tokens[start : start + self.sequence_length + 1].astype(np.int64)
         check_vocabulary(tokens, self._vocabulary)
@@ -180,6 +181,7 @@ class TaskSequence:
         return self._first_steps[task], self._first_samples[task], len(self._datasets[task])
 
     def identity(self) -> str:
+        """Return a digest of each task's first step and data, which is the same on every worker."""
         text = " ".join(
             f"{step} {dataset.identity()}" for step, dataset in zip(self._first_steps, self._datasets, strict=True)
         )

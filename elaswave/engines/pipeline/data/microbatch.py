@@ -22,6 +22,7 @@ class SampleIds(tuple[int, ...]):
     first: int
 
     def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
+        """Attach the seed of their random draws to a micro-batch's sample ids; `first` samples were read before."""
         instance = super().__new__(cls, ids)
         instance.seed = seed
         instance.first = first

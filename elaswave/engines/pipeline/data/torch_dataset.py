@@ -79,6 +79,7 @@ class CollatedDataset:
     repeatable = True
 
     def __init__(self, dataset: Any, collate: Collate | None) -> None:
+        """Wrap a data set, and choose its collate function. Without `collate`, samples must be (input, target)."""
         self._dataset = dataset
         self._name = type(dataset).__name__
         self._needs_pairs = collate is None
@@ -141,6 +142,7 @@ class MapDataset(CollatedDataset):
     """A `torch.utils.data.Dataset` of pairs; sample i is the same on every worker, apart from random draws."""
 
     def __init__(self, dataset: Any, collate: Collate | None) -> None:
+        """Wrap a map-style data set, and check that it isn't empty and that its first sample is valid."""
         super().__init__(dataset, collate)
         self._loading = SeededLoading(never=_uses_no_rng(dataset))
         if not len(dataset):
@@ -184,6 +186,7 @@ class StreamDataset(CollatedDataset):
     in_order = True
 
     def __init__(self, dataset: Any, train_batch_size: int, seed: int, collate: Collate | None) -> None:
+        """Wrap an iterable data set for access by index, with a cache of recent samples, and read the first sample."""
         super().__init__(dataset, collate)
         self._num_kept_max = max(PROBES, STEPS_KEPT * train_batch_size)
         self._seed = seed
@@ -243,6 +246,7 @@ class StreamDataset(CollatedDataset):
         raise self.refuse(f"{why} IterableDataset whose __iter__ reopens the source and yields the same samples")
 
     def _keep_next(self, sample: Any) -> None:
+        """Cache the stream's next sample under its index, and evict the oldest one if the cache is full."""
         self._kept[self._next_index] = sample
         self._next_index += 1
         if len(self._kept) > self._num_kept_max:

@@ -115,6 +115,7 @@ class Cpufreq(_HardwareBackend):
     """
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], sysfs: Path = SYSFS) -> None:
+        """Find the frequencies that each core in `devices` allows, and check that its limit in sysfs is writable."""
         self._settings = settings
         self._sysfs = sysfs
         ranges = {device: allowed_clocks(settings, self._offered_mhz(device), f"core {device}") for device in devices}
@@ -128,6 +129,7 @@ class Cpufreq(_HardwareBackend):
         return self._settings.nominal_mhz or (base_khz // KHZ if base_khz else self.get(device))
 
     def set(self, device: int, mhz: int) -> int:
+        """Limit a core to the allowed frequency nearest to `mhz`, and return the limit that then applies."""
         target = nearest(self.range_mhz(device), mhz) * KHZ
         with suppress(OSError):  # refused: the applied limit is returned all the same
             self._ensure_restorer()
@@ -147,6 +149,7 @@ class Cpufreq(_HardwareBackend):
         return self._sysfs / f"cpu{device}" / "cpufreq" / name
 
     def _read(self, device: int, name: str) -> int | None:
+        """Return the number in a core's cpufreq file `name`, or None if it can't be read."""
         try:
             return int(self._file(device, name).read_text())
         except (OSError, ValueError):
@@ -202,6 +205,7 @@ class Nvml(_HardwareBackend):
                 raise _refusal(f"no permission to set the clocks of GPU {device}: {error}; run as root") from error
 
     def nominal_mhz(self, device: int) -> int:
+        """Return the configured nominal clock, else the GPU's default application clock, else its highest one."""
         if self._settings.nominal_mhz:
             return self._settings.nominal_mhz
         try:
@@ -295,6 +299,7 @@ class Simulated:
     """Simulated devices: every request is applied, unless `Dvfs.simulated_caps` make one refuse or clip it."""
 
     def __init__(self, settings: Dvfs) -> None:
+        """Derive the clock range and the per-device caps of simulated devices, for DVFS without hardware control."""
         self.profile: ClockProfile = profile_of(settings, NOMINAL_MHZ)
         nominal = self.profile.nominal_mhz
         low = settings.min_mhz or round(RANGE_FLOOR * nominal)
@@ -327,6 +332,7 @@ class Simulated:
 
 
 def open_backend(settings: Dvfs, devices: Sequence[int]) -> Backend | None:
+    """Return the configured back end that sets the clock frequencies of `devices`; None if DVFS is off."""
     match settings.backend:
         case DvfsBackend.OFF:
             return None

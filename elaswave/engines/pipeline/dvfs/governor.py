@@ -50,6 +50,7 @@ class WorkerLocation:
 
 
 def location_of(rank: int, device: torch.device) -> WorkerLocation:
+    """Describe which CPU cores and GPU this worker runs on, to find the device whose clock it controls."""
     return WorkerLocation(
         rank=rank,
         local_rank=int(given_local_rank() or "0"),
@@ -94,6 +95,7 @@ class Governor:
     """
 
     def __init__(self, config: Config, recorder: Recorder) -> None:
+        """Set up the frequency scaling (DVFS) of this worker's device; no clock is set yet."""
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
         self.is_settled = False  # every device has the requested clock
         self._config = config

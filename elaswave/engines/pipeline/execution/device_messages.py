@@ -79,6 +79,7 @@ class DeviceMessages:
         shift: Callable[[Messages, Messages], None],
         interrupt: Callable[[Exception], NoReturn],
     ) -> None:
+        """Queue this rank's sends and receives of activations and gradients, in the order of `transfers`."""
         self._group = group
         self._stream = stream
         self._shift = shift
@@ -225,6 +226,7 @@ class DeviceMessages:
 
 
 def _message_of(transfer: Transfer, member: int) -> Message:
+    """Describe a transfer of an activation or its gradient as the send or receive of rank `member`."""
     is_outgoing = transfer.sender == member
     return Message(
         peer=transfer.receiver if is_outgoing else transfer.sender,

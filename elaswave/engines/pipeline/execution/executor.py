@@ -87,6 +87,7 @@ def passes_to_json(passes: Passes) -> list[dict[str, list[tuple[int, int]]]]:
 
 
 def passes_from_json(value: Any) -> Passes:
+    """Decode the result of `passes_to_json`: forward and backward passes, as (kind, micro-batch, layer)."""
     return {
         (kind, int(micro_batch), layer)
         for kind, rows in enumerate(value)
@@ -378,6 +379,7 @@ class Executor:
         send(gradients, peer, op.tag(op.segment - 1, back=True))
 
     def _finish_sending(self) -> None:
+        """Complete this worker's outstanding sends of activations and gradients to other pipeline stages."""
         if self._device_messages is not None:
             self._device_messages.finish()
             return

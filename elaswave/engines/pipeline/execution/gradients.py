@@ -34,6 +34,7 @@ class StageGradients:
     """Gradient sums per bucket."""
 
     def __init__(self, buckets: Buckets, make: Callable[[int], Accumulator]) -> None:
+        """Allocate a flat gradient accumulator for each bucket of a pipeline stage; `make` creates one by size."""
         self._make_accumulator = make
         self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
         self.counts: dict[int, TargetCount] = {}

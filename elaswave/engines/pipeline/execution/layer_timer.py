@@ -24,6 +24,7 @@ class LayerTimer:
     """Sums the times of forward and backward passes over committed steps, until they are reported to the planner."""
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
+        """Set up the timing of each layer's forward and backward passes, by which the planner balances the stages."""
         self.now = clock.monotonic
         self._wall = clock.wall
         self._new_passes: list[tuple[PassKey, float, float]] = []  # of the open step, with seconds and work
@@ -163,6 +164,7 @@ class DeviceLayerTimer(LayerTimer):
     """A `LayerTimer` that uses events on a device. Times are indices of events until the step is committed."""
 
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
+        """Set up the timing of each layer's forward and backward passes with events on `device`."""
         super().__init__(num_layers, clock)
         self._device = device
         self.now = self._record_event  # in place of the host's clock, as the host runs ahead of the device

@@ -270,6 +270,7 @@ class Loss:
     """
 
     def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
+        """Wrap a loss function, so that each micro-batch's sum is normalized by the targets of the whole step."""
         self._loss_sum = loss_sum
         self.targets_per_step = targets_per_step
         self.sum_and_count, is_of_torch = sum_and_count_of(loss_sum)

@@ -121,6 +121,7 @@ class SkipInit(TorchFunctionMode):
     """
 
     def __init__(self) -> None:
+        """Set up a function mode that skips the initialisation of parameters whose values will be loaded anyway."""
         super().__init__()
         self.is_safe = True
         self._rng_state = torch.empty(0)
@@ -133,6 +134,7 @@ class SkipInit(TorchFunctionMode):
     def __exit__(
         self, exc_type: type[BaseException] | None, exc_val: BaseException | None, exc_tb: TracebackType | None
     ) -> None:
+        """Leave the mode. Skipping the initialisation is unsafe if anything has drawn from the CPU's generator."""
         super().__exit__(exc_type, exc_val, exc_tb)
         self.is_safe = self.is_safe and torch.equal(self._rng_state, torch.get_rng_state())
 
@@ -150,6 +152,7 @@ class SkipInit(TorchFunctionMode):
         return func(*args, **named)
 
     def _reads_parameter(self, value: Any) -> bool:
+        """Return whether nested arguments contain a parameter, or a view of memory that was left uninitialised."""
         if isinstance(value, dict):
             return any(map(self._reads_parameter, value.values()))
         if isinstance(value, list | tuple):

@@ -106,6 +106,7 @@ Tensors = tuple[torch.Tensor, ...]
 
 
 def as_tuple(x: Any) -> Tensors:
+    """Return a layer's output as a tuple of tensors for the next layer; raise ConfigError if it has other values."""
     parts = tuple(x) if isinstance(x, tuple | list) else (x,)
     if not all(isinstance(part, torch.Tensor) for part in parts):
         kinds = ", ".join(type(part).__name__ for part in parts)

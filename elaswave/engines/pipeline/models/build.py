@@ -94,6 +94,7 @@ class PretrainedModel:
     """A model of layers whose initial weights come from the file `model.base`, with adapters if the config has them."""
 
     def __init__(self, model: LayeredModel, config: Model) -> None:
+        """Wrap a model, so that each layer loads its initial weights from the file `config.base` when it is built."""
         self._model = model
         self._config = config
         self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]

@@ -73,6 +73,7 @@ def _takes_own_tokenizer(model: Model, given_vocabulary: int) -> bool:
 
 
 def _vocabulary_of(model: Model) -> int:
+    """Return the vocabulary size of a Hugging Face model, if possible without importing transformers."""
     file = hub.folder_of(model) / hub.CONFIG_FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         return int(json.loads(file.read_bytes())["vocab_size"])

@@ -86,6 +86,7 @@ def _named_model(named: Model) -> Any:
 
 
 def _empty_model(config: Any) -> Any:
+    """Build a float32 causal language model with uninitialised weights, to be filled from a checkpoint."""
     with import_module("transformers.initialization").no_init_weights():
         model = import_transformers().AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     model.tie_weights()

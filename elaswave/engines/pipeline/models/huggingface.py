@@ -44,6 +44,7 @@ class StoredWeights:
     """
 
     def __init__(self, model: Any, files: Sequence[Path]) -> None:
+        """Index a pretrained model's weight files by tensor name for lazy loading; on a mismatch, load all now."""
         self._model = model
         self._files = files
         self._file_of: dict[str, Path] | None = _file_by_name(model, files)

@@ -35,6 +35,7 @@ class KeyedDropout(StreamUser, nn.Dropout):
     """Zero activations with probability `rate`, and scale the others by 1 / (1 - rate)."""
 
     def __init__(self, rate: float, layer: int, site: int) -> None:
+        """Create a dropout whose masks don't depend on the worker; `layer` and `site` select its random stream."""
         super().__init__()
         self.p = rate
         self.layer = layer

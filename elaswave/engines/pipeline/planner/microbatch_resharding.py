@@ -300,6 +300,7 @@ class _StageQueue:
     """Members of a stage; those of equal speed share a heap, ordered by their load."""
 
     def __init__(self, speeds: Mapping[int, float]) -> None:
+        """Put a pipeline stage's workers into one heap for each speed, to find which gets the next micro-batch."""
         self._heaps: dict[float, list[tuple[float, int]]] = {}  # by speed: (time of its work so far, member)
         for member, speed in sorted(speeds.items()):  # a sorted list is a heap
             self._heaps.setdefault(speed, []).append((0.0, member))

@@ -353,6 +353,7 @@ def _describe_layers(variants: Collection[tuple[int, ...]]) -> str:
 
 
 def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
+    """Return a suffix for a message that names up to three stragglers and their slowdowns; empty if there are none."""
     slow = [
         f"; rank {member.rank} computes {slowdowns[member.worker_id]:.3g}x slower than its peers"
         for member in view.members

@@ -217,6 +217,7 @@ class Timetable:
 
     @property
     def ops(self) -> tuple[tuple[Op, ...], ...]:
+        """Each worker's forward and backward operations, in the order in which it runs them."""
         ops_by_member: list[list[Op]] = [[] for _ in self.busy]
         for member, op in self.order:
             ops_by_member[member].append(op)

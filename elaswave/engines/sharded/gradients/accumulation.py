@@ -166,6 +166,7 @@ class ShardedGradients(Gradients):
         super().compare_computations(defers=defers)
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the device-to-host reads that the gradient sums and the determinism checks still need."""
         return [
             *super().pending_reads(),
             *(read for digests in self._determinism_digests for read in digests.pending_reads()),

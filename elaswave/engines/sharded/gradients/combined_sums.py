@@ -97,6 +97,10 @@ class CombinedSums:
         return SumDigests([*map(combine, zip(*sent_digests, strict=True))], combine(result_digests))
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+        """Set `.grad` of the replicated and the sharded parameters to the step's mean gradient.
+
+        By parameter, over all workers: `touched` tells if it had a gradient, and `largest` is its largest magnitude.
+        """
         self._retained = []
         for (sums, is_touched), (_, magnitudes) in zip(
             self._split_by_sums(touched), self._split_by_sums(largest), strict=True

@@ -49,6 +49,7 @@ class CommittedShards(EngineComponent):
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
+        """Set up the in-memory snapshots of the sharded state, to which this worker rolls back after a failure."""
         super().__init__(engine)
         self.copies = engine.member.config.snapshot.copies
         self.sharded_for: tuple[str, ...] = ()

@@ -75,6 +75,7 @@ class SnapshotStore:
     # -- what is held ------------------------------------------------------------------------------------------
 
     def held(self) -> dict[Key, Snapshot]:
+        """Return the snapshots that are complete on this worker, by key, even if others have yet to confirm them."""
         return {
             snapshot.key: snapshot
             for snapshot in (self._before_resharding, self._unconfirmed, self.committed)

@@ -47,6 +47,7 @@ class OutsideRanks:
     """
 
     def __init__(self) -> None:
+        """Start a distributed evaluation before or after a training; not every rank is assumed to have a worker."""
         self.rank = world.rank
         self.are_real = False
         self._point = ""  # where the main worker's successor takes over

@@ -91,6 +91,7 @@ class SharedOutputs:
     def __init__(
         self, job: Job, modules: Sequence[torch.nn.Module], to_device: Callable[[Any], Any], *, all_take_part: bool
     ) -> None:
+        """Prepare to divide the forward passes of `modules` in an evaluation among workers, who share the outputs."""
         self._job = job
         self._modules = modules
         self._to_device = to_device

@@ -23,6 +23,7 @@ class LoaderEpochs:
     """
 
     def __init__(self) -> None:
+        """Set up an epoch counter for each prepared data loader, which gives the argument of `set_epoch`."""
         self._num_loaders = 0
         self._epochs = dict[int, int]()
         self._training: int | None = None  # the number of the loader whose training loop is running
@@ -67,6 +68,7 @@ class LoaderEpochs:
         return {KEY: {"epochs": sorted(self._epochs.items()), "training": self._training}}
 
     def resume(self, state: Mapping[str, Any]) -> None:
+        """Restore each loader's epoch from a checkpoint's state, and which loader was in its training loop."""
         if KEY in state:
             self._epochs = dict(state[KEY]["epochs"])
             self._interrupted = state[KEY]["training"]

@@ -67,6 +67,7 @@ class LoopChecks:
     """Checks the script's training loops as they run. `backward_name` names its backward call in messages."""
 
     def __init__(self, training: "BatchwiseTraining", backward_name: str) -> None:
+        """Set up the checks that refuse a training loop which would train differently in an elastic job."""
         self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
         self._backward_name = backward_name
         self._place_of_backward = list[Any]()  # the script's call stack at the step's first backward call

@@ -22,6 +22,7 @@ class RankReading:
     """
 
     def __init__(self, job: Job, models: Sequence[nn.Module]) -> None:
+        """Set up the cached choice of the loader that the job reads for a script's loader; by default that loader."""
         self._job = job
         self._models = models
         self.as_iterated: Callable[[DataLoader], DataLoader] = lambda loader: loader

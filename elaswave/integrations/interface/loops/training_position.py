@@ -24,6 +24,7 @@ class TrainingPosition:
     """Counts the epochs of a `BatchwiseTraining`, and decides at which batch and step size the next one begins."""
 
     def __init__(self, training: "BatchwiseTraining", checks: LoopChecks, accumulate: int, fallback_seed: int) -> None:
+        """Start at the first epoch, with `accumulate` batches per rank and step, until a checkpoint is resumed."""
         self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
         self._checks = checks
         self._fallback_seed = fallback_seed
