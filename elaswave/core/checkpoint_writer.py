@@ -286,6 +286,8 @@ class _Job:
     _outcome: Outcome | None = None
 
     def start(self, save: Save, work: Callable[[], Outcome]) -> None:
+        """Write a checkpoint in a background thread, and keep the outcome of `work` for the caller to collect."""
+
         def run() -> None:
             self._outcome = work()
 

@@ -75,6 +75,7 @@ class Checkpoints(CheckpointWriter):
     """
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
+        """Set up a worker's checkpointing: choose the job's checkpoint folder, and name the run that writes there."""
         super().__init__(recorder)
         self._config = config.checkpoint
         self._run_folder = run_folder

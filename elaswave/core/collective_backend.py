@@ -119,6 +119,7 @@ class CollectiveBackend:
     def __init__(
         self, kind: Collectives, communicator: Communicator, recorder: Recorder, run_folder: Path | None = None
     ) -> None:
+        """Start with collectives on the built-in transport, until all workers have formed a torch process group."""
         self._kind = kind
         self._communicator = communicator
         self._recorder = recorder
@@ -594,6 +595,7 @@ class CollectiveBackend:
         self._has_compared = False
 
     def close(self) -> None:
+        """Abort all torch process groups, and wait a limited time for their threads to end."""
         self.end()
         deadline = Deadline(CLOSE_S)
         for group in self._ending:

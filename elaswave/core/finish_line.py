@@ -22,6 +22,7 @@ class FinishLine:
     """
 
     def __init__(self, member: "Member") -> None:
+        """Prepare the barrier after the last step, where workers compare step numbers to detect one that left early."""
         self._member = member
         self.attempted_step = 0
         self._epoch = -1

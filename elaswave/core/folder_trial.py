@@ -108,6 +108,7 @@ class FolderTrial:
     """One worker's part in trying the folders of one training."""
 
     def __init__(self, member: "Member") -> None:
+        """Prepare the startup check that each node can write to the job's folders and see others' files."""
         self._member = member
         self._folders: dict[Path, TrialFolder] = {}
         self._marks: list[Path] = []
@@ -257,12 +258,14 @@ class FolderTrial:
         return any(os.path.exists(path) for path in paths if not folders.is_remote(path))
 
     def _remove_marker_files(self) -> None:
+        """Delete the small files that this worker has written to test whether other nodes share its storage."""
         marks, self._marks = self._marks, []
         for mark in marks:
             with suppress(OSError), sandbox_hooks.active.outside_of_sandbox():
                 mark.unlink()
 
     def close(self) -> None:
+        """End the background check of the job's storage, and delete its test files."""
         self._closing.set()
         if self._watcher is not None:
             self._watcher.join(ANSWER_S)

@@ -64,6 +64,7 @@ class Liveness:
     """
 
     def __init__(self, settings: Elasticity, client: "Client") -> None:
+        """Set up a worker's progress reports to its agent, which detects hangs by timeouts based on step times."""
         self._settings = settings
         self._client = client
         self.check_peers: Callable[[Iterable[str]], None] = lambda peers: None

@@ -45,6 +45,7 @@ class Ownership:
     """One worker's part in holding the leases of the checkpoint folders, for one training."""
 
     def __init__(self, client: "Client", run: str) -> None:
+        """Prepare to hold leases on the job's checkpoint folders, so that no other job writes there meanwhile."""
         self._client = client
         self._run = run
         self._folders: dict[Path, Path] = {}  # the checkpoint folders, by the folder of their lease records

@@ -18,6 +18,10 @@ class Profile:
     limit_gib: float = 0.0  # device memory for a worker's layers, as in `planner.layers_gib`; 0 for no limit
 
     def __post_init__(self) -> None:
+        """Validate a model's layer costs and parameter groups (units), from which pipeline stages are planned.
+
+        Each layer has one unit, and each further unit is a tied weight. `users` has the layers that use each unit.
+        """
         if not self.costs or not all(math.isfinite(cost) and cost > 0 for cost in self.costs):
             raise ValueError(f"costs = {self.costs}: give a positive one for each layer")
         if len(self.users) != len(self.unit_elements) or any(size < 0 for size in self.unit_elements):

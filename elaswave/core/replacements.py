@@ -42,6 +42,7 @@ class Timings:
     """What one worker has measured; see `MedianTimings`."""
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
+        """Start measuring steps and recoveries, to decide whether waiting for a replacement worker pays off."""
         self._now = clock.monotonic
         self._steps_s = deque[float](maxlen=REMEMBERED)
         self._shrinks_s = deque[float](maxlen=REMEMBERED)  # durations of recoveries from a failure

@@ -242,6 +242,7 @@ class Restart:
     # -- the workers that are started for them -----------------------------------------------------------------
 
     def _read_request(self) -> Request | None:
+        """Return which checkpoint to resume from, as the workers have recorded before a restart; None if none has."""
         if self._folder is None:
             return None
         try:

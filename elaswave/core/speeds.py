@@ -34,6 +34,7 @@ class Speeds:
     """
 
     def __init__(self, config: Config) -> None:
+        """Set up straggler detection: how often workers exchange timings, and the thresholds for counting as slow."""
         planner = config.planner
         self._config = config
         self._every = planner.measure_steps

@@ -96,6 +96,7 @@ class WorkerViews:
         return next(view for view in self.newer if view.member(worker_id) is not None)
 
     def enter(self, view: View) -> None:
+        """Make a membership view (the job's workers and their ranks) this worker's current one."""
         self.current = view
         self.entered_epoch = view.epoch
         self.agreed_next = None

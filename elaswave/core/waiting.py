@@ -47,6 +47,7 @@ class ReplacementWait:
     """
 
     def __init__(self, member: "Member", survivors: Callable[[], Group], patience_s: float | None = None) -> None:
+        """Prepare the surviving workers' joint wait for the replacements of failed ones."""
         self._member = member
         self._survivors = survivors
         # Called on all survivors after each round of the wait, so it may be collective.
@@ -62,6 +63,7 @@ class ReplacementWait:
 
     @property
     def limit_s(self) -> float:
+        """The longest time that the surviving workers wait for the replacements of failed ones."""
         if self._patience_s is not None:
             return self._patience_s
         settings = self._member.config.elasticity

@@ -99,6 +99,7 @@ def seeds_of(endpoint: str, max_nodes: int = 1) -> list[tuple[str, int]]:
 
 
 def _seed_of(word: str) -> tuple[str, int]:
+    """Parse one rendezvous endpoint, `host` or `host:port`, into its host and port. IPv6 hosts are in brackets."""
     host, colon, port = word.rpartition(":")
     if not colon or word.endswith("]"):
         host = word

@@ -53,6 +53,7 @@ class Mailbox:
     """
 
     def __init__(self) -> None:
+        """Create an in-memory file by which a child process reports to its launcher; it outlives a killed child."""
         name = f"elaswave-mailbox-{secrets.token_hex(6)}"
         self._descriptor: int | None = linux.memfd_create(name)
         self.variables = {VARIABLE: f"/proc/{os.getpid()}/fd/{self._descriptor} {name}"}
@@ -70,6 +71,7 @@ class Mailbox:
         return facts[-1] if facts else None
 
     def close(self) -> None:
+        """Read the child process's remaining messages, which stay available, and close the in-memory file."""
         self._collect()
         if self._descriptor is not None:
             os.close(self._descriptor)

@@ -83,6 +83,7 @@ class Records:
     """The records of one allocation, as one participant sees them. Each has a heartbeat and a state: `17 143`."""
 
     def __init__(self, folder: Path, name: str, num_nodes: int) -> None:
+        """Track the heartbeat files of a Slurm job's batch script and nodes, so that a survivor can end the job."""
         self._folder = folder
         self._name = name
         self._nodes = [str(index) for index in range(num_nodes)]
@@ -145,6 +146,7 @@ class Allocation:
     """
 
     def __init__(self, state: Path, name: str) -> None:
+        """Identify this Slurm job from the environment, and locate the shared folder of its heartbeat files."""
         self._id = os.environ["SLURM_JOB_ID"]
         self._state = state
         self._training_id = os.environ.get("JOIN") or self._id  # JOIN names the job whose training this one joins

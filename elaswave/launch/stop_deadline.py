@@ -85,6 +85,7 @@ class StopEstimate:
     """Estimates how long a stop takes, by one worker's last steps and checkpoint, and asks the launchers for that."""
 
     def __init__(self, settings: Elasticity, run_folder: Path | None) -> None:
+        """Start estimating how long a graceful stop takes, which finishes the current step and saves a checkpoint."""
         self._settings = settings
         self._run_folder = run_folder
         self._steps_s = deque([0.0] * STEPS_COMPARED, maxlen=STEPS_COMPARED)

@@ -30,6 +30,7 @@ class Supervisor:
     """Supervises one command with the restart budget that torchrun gives its workers."""
 
     def __init__(self, command: Sequence[str]) -> None:
+        """Prepare to run one rank's command, and to restart it within torchrun's `--max-restarts`."""
         self._command = list(command)
         self._max_restarts = int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0"))
         self._child: subprocess.Popen[bytes] | None = None
@@ -110,6 +111,7 @@ class Supervisor:
 
 
 def main() -> int:
+    """Run a script as a child of this torchrun worker, restart it when it dies, and return the exit status."""
     if len(sys.argv) < 2:
         _log("usage: torchrun ... -m elaswave.launch.supervise SCRIPT | -m MODULE  [ARGUMENTS]")
         return 2

@@ -106,6 +106,7 @@ class Kept:
     takes_sharded = False
 
     def __init__(self) -> None:
+        """Start an empty registry of the models, optimizers and other stateful objects given to `job.keep`."""
         self.objects: list[Any] = []
         self.modules: list[nn.Module] = []
         self.tree = ModuleTree(self.modules)
@@ -492,6 +493,7 @@ def _fingerprint(buffer: torch.Tensor | None, *, is_saved: bool) -> Any:
 
 
 def _parameter_named(named: Mapping[str, nn.Parameter], name: str) -> nn.Parameter:
+    """Return this script's parameter for a name in the job's state; raise ConfigError if it has registered none."""
     if name not in named:
         why = "is a parameter of the training that this script lacks; create it before the loop, or keep its model"
         raise ConfigError("job.keep", name, why)

@@ -17,6 +17,7 @@ class _Entries:
     """The entries of one table, such as `_parameters`, of each of some modules."""
 
     def __init__(self, modules: Sequence[nn.Module], table_name: str) -> None:
+        """Snapshot one dict, such as `_parameters`, of each module, to detect later changes of the model cheaply."""
         tables: list[Any] = [*map(attrgetter(table_name), modules)]
         self.sizes = [*map(len, tables)]
         self.names = [*chain.from_iterable(map(methodcaller("keys"), tables))]
@@ -35,6 +36,7 @@ class ModuleTree:
     """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
+        """Start an empty cache of the models' submodules and parameters, which saves walking them in every step."""
         self._models = models
         self._num_models = 0
         self._paths = list[str]()
@@ -65,6 +67,7 @@ class ModuleTree:
         return [tensor for table in tables for tensor in table.values if tensor is not None]
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
+        """Return all models' parameters by `<model index>.<name>`, from a cache that follows changes to the models."""
         self._follow_modules()
         entries = _Entries(self._modules, "_parameters")
         if self._parameter_entries is None or not self._parameter_entries.are(entries):

@@ -44,6 +44,7 @@ class StepDigests:
         return self._digests[index] if 0 <= index < len(self._digests) else UNKNOWN
 
     def put(self, step: int, digest: int) -> None:
+        """Record the hash of the weights after a step, to compare it when the step is repeated after a rollback."""
         if not self._digests:
             self._first_step = step
         index = step - self._first_step

@@ -57,6 +57,7 @@ def _short_digest(facts: object) -> str:
 
 
 def _first_core() -> dict[str, str]:
+    """Return the fields of the first processor in `/proc/cpuinfo`, or nothing if that file can't be read."""
     with suppress(OSError), CPU_INFO.open() as lines:
         pairs = (line.partition(":") for line in takewhile(str.strip, lines))
         return {name.strip().lower(): value.strip() for name, _, value in pairs}

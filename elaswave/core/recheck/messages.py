@@ -101,6 +101,7 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
 
 
 def describe_failed_burn_in(rank: int, host: str, num_agreeing: int) -> str:
+    """Return the message for a worker that is rejected because its hardware self-test (burn-in) gave a wrong result."""
     return (
         f"rank {rank} (host {host}) has computed a wrong round of the burn-in; {num_agreeing} others with the same "
         f"kind of CPU agree. It doesn't join, and no other worker gets its place. Test the host: {BURN_IN}"
@@ -117,6 +118,7 @@ def describe_second_fault(finding: Finding, suspect: WorkerProfile, first_step: 
 
 
 def _result_of(finding: Finding) -> str:
+    """Name the result in which silent data corruption was found, for a message to the user."""
     match finding.subject:
         case Subject.GRADIENTS:
             return f"gradients for batch {finding.batch} of step {finding.step}"

@@ -157,6 +157,7 @@ class Referee:
     """
 
     def __init__(self, member: Member) -> None:
+        """Set up a worker's checks for silent data corruption, and the rollback to a checkpoint that may follow one."""
         self._member = member
         self.going_back = GoingBack(member)
         # The state of the checks, the same on all members.

@@ -117,6 +117,7 @@ def unchecked(results: Sequence[Mapping[str, Sequence[int]]]) -> list[int]:
 
 
 def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[int]]:
+    """Group all workers' gradient hashes by batch number, so that repeated computations of a batch can be compared."""
     merged = dict[int, list[int]]()
     for of_worker in results:
         for number, digests in of_worker.items():

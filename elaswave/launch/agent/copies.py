@@ -23,6 +23,7 @@ class CopyListener:
     """
 
     def __init__(self) -> None:
+        """Open the Unix socket on which a spare announces that it will fork the next spare when it gets a rank."""
         self.socket_name = f"elaswave-understudy-{secrets.token_hex(12)}"
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         # The leading NUL makes it an abstract socket, which leaves no file.

@@ -453,6 +453,7 @@ class ForkServer:
         environment: Mapping[str, str] = os.environ,
         output: int | None = None,
     ) -> None:
+        """Start a process that imports torch and the script's modules once, and from which workers are forked."""
         self._output = output
         self._setup = {
             "words": list(script.words),

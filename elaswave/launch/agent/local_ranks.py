@@ -58,6 +58,7 @@ class LocalRanks:
     """
 
     def __init__(self, context: SubprocessContext, program: Program, service: "NodeService") -> None:
+        """Take over the worker processes that torchrun has started on this node, and expect each to join the job."""
         self.service = service
         self.error_printer = ErrorPrinter()
         self.logs = WorkerLogs(context)

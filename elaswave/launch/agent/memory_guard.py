@@ -95,6 +95,7 @@ class MemoryGuard:
         return ended
 
     def close(self) -> None:
+        """Stop the thread that kills spare processes when the node's memory runs low."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()

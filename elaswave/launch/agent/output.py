@@ -244,6 +244,7 @@ class MonitorProcess:
         )
 
     def stop(self) -> None:
+        """Kill the process that serves the job's monitoring page, if it runs."""
         if self._process is not None:
             self._process.kill()
             self._process.wait(STOP_TIMEOUT_S)

@@ -1,8 +1,9 @@
-"""The probation of a job: a failure in its first two steps may be elaswave's, unless the script asked to be elastic.
+"""Decides on a fallback to plain torchrun when a script that never asked to be elastic fails in its first two steps.
 
-On GPUs it lasts until NCCL has carried two steps. After a failure, the script runs once more as under torchrun. A
-worker that commits the probation's last step tells its agent. For the agents of other nodes, it also removes a file
-that marks the probation: that works on a full disk, too.
+Those steps are the job's probation, in which a failure may be elaswave's. On GPUs it lasts until NCCL has carried two
+steps. After a failure, the script runs once more as under torchrun. A worker that commits the probation's last step
+tells its agent. For the agents of other nodes, it also removes a file that marks the probation: that works on a full
+disk, too.
 
 A failure is an error, a crash, a hang or any exit status but 0. The second run has new interpreters, the frameworks'
 own classes, and none of ElasWave's settings for deterministic kernels. Only `PYTHONHASHSEED`, the check after a restart
@@ -64,6 +65,10 @@ class Probation:
     """
 
     def __init__(self, ranks: LocalRanks) -> None:
+        """Start watching the job's first steps, in which a failure makes the script run again as under plain torchrun.
+
+        A marker file in the run folder tells the agents of all nodes that the job is still in those steps.
+        """
         self._ranks = ranks
         self._folder = first_folder()
         self._has_seen_failure = False

@@ -21,6 +21,7 @@ class ScriptErrors:
     """The exceptions with which the workers of one node have ended."""
 
     def __init__(self, ranks: LocalRanks) -> None:
+        """Start collecting the workers' exceptions that must fail the job even if the training itself completes."""
         self._ranks = ranks
         self._start_errors: dict[int, str] = {}  # by local rank: its first process's error before any step
         self._errors_after_batches: dict[str, ExitReport] = {}  # by worker id

@@ -138,6 +138,7 @@ class Spares:
         self._view_epoch = -1
 
     def kill_all(self) -> None:
+        """Kill this node's spare workers, and drop the forks that were announced as the next spares."""
         for spare in self._spares[::-1]:
             spare.process.kill()
             self._remove(spare)

@@ -184,6 +184,7 @@ class StartedScript:
         return f"/proc/{os.getpid()}/fd/{self._copy_descriptor}"
 
     def close(self) -> None:
+        """Release what the agent shares with its workers: their status board, and the copy of the script's source."""
         if self._board is not None:
             self._board.close()
             self._board = None

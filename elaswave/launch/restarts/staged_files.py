@@ -89,6 +89,7 @@ class StagedFile:
         self._move(staged)
 
     def _move(self, staged: Path) -> None:
+        """Put the completely written temporary file in place of the target: by an atomic rename, or else by a copy."""
         try:
             staged.replace(self.target)
         except OSError:  # the file is a mount point, or its file system can't rename

@@ -48,6 +48,7 @@ class GpuClaim:
     """
 
     def __init__(self) -> None:
+        """Start without a GPU. The process later takes that of its local rank, which a failed worker may still hold."""
         self.is_exclusive = False
         self.seen: list[str] = []
         self.index: int | None = None

@@ -22,6 +22,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
     """
 
     def __init__(self, names: Sequence[str], on_import: Callable[[str], object]) -> None:
+        """Prepare an import hook that calls `on_import` once for each of the named modules, after its import."""
         self._waiting = list(dict.fromkeys(names))
         self._on_import = on_import
         self._being_found: set[str] = set()  # the other finders are looking for these
@@ -58,6 +59,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
 
     @contextlib.contextmanager
     def _busy(self) -> Iterator[None]:
+        """Mark an import or a callback as under way, so that further callbacks wait and see no half-imported module."""
         self._busy_count += 1
         try:
             yield

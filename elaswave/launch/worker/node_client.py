@@ -240,6 +240,7 @@ class NodeClient(NodeClientCore):
             raise DeadlineExceeded(f"the node did not {expected_action} within {deadline.timeout_s:g} s")
 
     def _send_queued(self) -> None:
+        """Send the worker's buffered control messages to its node's agent, and ignore a closed connection."""
         try:
             self._stream.flush()
         except Closed:

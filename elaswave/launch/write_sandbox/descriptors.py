@@ -1,4 +1,4 @@
-"""Open files of a sandboxed process: it writes to stand-ins, and to real files once it takes part.
+"""Points a sandboxed process's open files to private copies (stand-ins), and back to the real files once it trains.
 
 - A text file, or one that was opened to append, continues at the end of the real file.
 - A memory map of the same size, SQLite outside of a transaction, and a file with the same content continue in the real
@@ -93,9 +93,9 @@ def _python_files(descriptors: Collection[int]) -> list[Any]:
 
 
 def divert_open_logs(left_alone: Collection[int]) -> None:
-    """Redirect the files that are open for writing only to stand-ins, so that a replay adds nothing to real logs.
+    """Redirect the files that are open for writing only to private copies, so that a replay adds nothing to logs.
 
-    A stand-in is the write sandbox's private version of a file. The descriptors in `left_alone` stay as they are.
+    The descriptors in `left_alone` stay as they are.
     """
     paths = _open_logs(lambda descriptor, _: descriptor in left_alone)
     _flush(paths)
@@ -120,7 +120,7 @@ class _Mapping:
 
 @dataclass(slots=True)
 class _OpenStandIn:
-    """A stand-in that this process can still write to."""
+    """The sandbox's private copy of a file, which this process still has open or mapped for writing."""
 
     path: Path  # of the real file
     content: str  # where the stand-in can be read

@@ -1,4 +1,4 @@
-"""The folder that holds the stand-ins and marks of one sandbox; `base/kernels/seal.c` describes its content.
+"""The temporary folder with a sandbox's private copies of files (stand-ins); `base/kernels/seal.c` has its layout.
 
 Its process holds a lock on it. So the folder of a killed process can be told from the others, and is removed.
 """
@@ -28,7 +28,7 @@ SHARING_ATTEMPTS = 5
 
 
 def original_of(path: str) -> Path | None:
-    """Return the real path for which the write sandbox has put a stand-in file at `path`; None for any other path."""
+    """Return the real file's path if `path` is the write sandbox's private copy of it; None for any other path."""
     match = STAND_IN.search(path)
     return None if match is None else Path(match[1])
 

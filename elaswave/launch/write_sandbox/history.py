@@ -1,4 +1,4 @@
-"""Lets the setup of a new worker find the files as the first workers have left them in theirs.
+"""Lets a new worker's setup, its code before the training loop, see files as the first workers' setup has left them.
 
 A script that resumes by itself looks for its newest file. A new worker that found one of this very job would begin at
 another epoch than the others have, and could not replay their steps. So workers record what they create, overwrite and
@@ -81,9 +81,10 @@ SEES_PRESENT = (
 
 
 class FileHistory:
-    """This process's part of the job's file history; it does nothing until `watch` is called."""
+    """Once `watch` is called, records which files the training changes, to hide that from a new worker's setup."""
 
     def __init__(self) -> None:
+        """Prepare to record which files the training changes, so that a new worker's setup sees them unchanged."""
         self._folder: Path | None = None
         self._untracked_prefixes = list[str]()  # prefixes of the paths whose changes are not recorded
         self._trainings_begun = 0
@@ -117,7 +118,7 @@ class FileHistory:
         process.watch_safetensors()
 
     def leave_out(self, starts: Sequence[str]) -> None:
-        """Exclude the paths with these prefixes from the history, so that every process sees their present content."""
+        """Stop recording changes to the paths with these prefixes, so that every process sees their present content."""
         if self.is_on:
             resolved = (
                 os.path.join(Path(os.path.dirname(start)).resolve(), os.path.basename(start)) for start in starts
@@ -155,13 +156,13 @@ class FileHistory:
         return outages.attempt(lambda: [*islice(paths, WRITTEN_MAX)], list[str]())
 
     def has_read(self, path: str) -> bool:
-        """Return whether the setup has opened this file, or one in this folder; rarely, a yes is wrong."""
+        """Return whether code before the loop has opened this file, or one in this folder; rarely, a yes is wrong."""
         compiled = library.load(library.FILE_HISTORY) if self.is_on else None
         names = os.fsencode(path), os.fsencode(f"{path}/")
         return compiled is not None and any(map(compiled.elaswave_history_has_read, names))
 
     def forget_training(self, index: int) -> None:
-        """Let the next processes find what a training has written, as the job has no other state of it."""
+        """Stop hiding the files that a training has written from new processes, as the job has no other state of it."""
         if self._folder is not None:
             shutil.rmtree(self._folder / str(index), ignore_errors=True)
 
@@ -184,7 +185,7 @@ class FileHistory:
 
 
 def _why_incomplete(folder: Path) -> str:
-    """Return why the file history in `folder` lacks an earlier version of a file; empty if it lacks none."""
+    """Return why `folder` lacks the backup of a file that the training has replaced; empty if it lacks none."""
     lost = [link.readlink() for record in folder.iterdir() if (link := record / "lost").is_symlink()]
     return f"the run folder had no room for the earlier {lost[0]}" if lost else ""
 
@@ -209,7 +210,7 @@ def _publish(record: Path, filters: dict[str, bytes]) -> None:
 
 
 def remove_history(run_folder: Path) -> None:
-    """Free the space of the kept files, when the job has ended."""
+    """Delete the backups of the files that the training has replaced or removed, when the job has ended."""
     shutil.rmtree(run_folder / FOLDER, ignore_errors=True)
 
 

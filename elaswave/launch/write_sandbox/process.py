@@ -131,7 +131,7 @@ def end() -> None:
 
 @contextlib.contextmanager
 def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
-    """Create one write sandbox for all processes of a trial run, and yield the variables that put programs into it.
+    """Create one write sandbox for all processes of a dry run, and yield the variables that put programs into it.
 
     The programs create no real file, and must end within this context. `job_paths` are prefixes of the paths that stay
     writable.
@@ -148,7 +148,7 @@ def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
 
 
 def enter_whole_job() -> None:
-    """Enter the trial's write sandbox that the environment names, in place of any inherited from the fork server."""
+    """Enter the dry run's write sandbox that the environment names, in place of any inherited from the fork server."""
     _compiled().elaswave_seal(os.fsencode(os.environ[FOLDER_VARIABLE]))
 
 
@@ -182,7 +182,7 @@ def _compiled() -> Any:
 
 @cache
 def watch_safetensors() -> None:
-    """Route the files that safetensors writes through the sandbox and the file history, once it is imported."""
+    """Make safetensors' writes visible to the write sandbox and to the record of changed files, once it is imported."""
     AfterImport(["safetensors"], _patch_safetensors).begin()
 
 

@@ -42,6 +42,7 @@ class SeededBatches:
     """Loads a batch, with all generators seeded by its position; each process of a loader has its own copy."""
 
     def __init__(self, loader: Any, seed: int, as_rank: AsRank = nullcontext) -> None:
+        """Wrap a DataLoader's data set and collate function, so that a batch's random draws are reproducible."""
         self._as_rank = as_rank
         self._dataset = loader.dataset
         self._collate = loader.collate_fn

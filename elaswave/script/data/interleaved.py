@@ -53,6 +53,10 @@ class InterleavedLoader:
     def __init__(
         self, loader: DataLoader, seed: int, streams_of_ranks: Sequence[Any] = (), as_rank: AsRank = nullcontext
     ) -> None:
+        """Prepare to read a streaming data set in its DataLoader's order, in a way that can resume within an epoch.
+
+        There is one sub-stream (lane) for each pair of a DataLoader process and a rank's stream.
+        """
         self._as_rank = as_rank
         self._loader = loader
         self._seed = seed
@@ -142,6 +146,7 @@ class ProcessReader(LaneReader):
     """A lane reader that gives a list with one batch, or an empty list when the process has no more."""
 
     def __init__(self, loader: DataLoader, seed: int, streams: Sequence[Any], as_rank: AsRank) -> None:
+        """Prepare to read streams as one sub-stream (lane) for each pair of a DataLoader process and a stream."""
         self._as_rank = as_rank
         self._streams = streams
         self._num_processes = max(1, loader.num_workers)

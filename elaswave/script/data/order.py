@@ -107,6 +107,7 @@ class Order:
 
     @classmethod
     def from_stored(cls, stored: Sequence[Any]) -> Self:
+        """Rebuild an epoch's batches of sample indices from the stored epoch, batch sizes and flat indices."""
         epoch, sizes, indices = stored
         indices = indices.numpy() if isinstance(indices, torch.Tensor) else _array_of(indices)
         batches = PackedBatches(indices, np.asarray(sizes, np.int64))
@@ -140,6 +141,7 @@ class LongOrder(Order):
     """An epoch of which only the batches around the present step are in memory."""
 
     def __init__(self, reader: "SamplerReader", first_batches: list[Any]) -> None:
+        """Hold a sliding window of an epoch's batches of indices, for a sampler that is endless or too long to list."""
         super().__init__(reader.epoch, PackedBatches.of([]), first_batches[:1] + first_batches[-1:])
         self._reader = reader
         self._window = deque(first_batches)
@@ -284,6 +286,7 @@ def _may_show_ranks() -> bool:
 
 
 def _array_of(indices: list[Any]) -> np.ndarray:
+    """Pack a sampler's indices into an int64 array, or into an object array if they aren't all 64-bit integers."""
     with suppress(OverflowError):
         if set(map(type, indices)) <= {int}:
             return np.array(indices, np.int64)
@@ -296,6 +299,7 @@ def _iterated_late(batches: Iterable[Any]) -> Iterator[Any]:
 
 
 def length_of(thing: Any) -> int | None:
+    """Return the length of a sampler or other iterable, or None if it has none."""
     try:
         return len(thing) if isinstance(thing, Sized) else None
     except (TypeError, NotImplementedError):  # a batch sampler has `__len__`, whatever its sampler has

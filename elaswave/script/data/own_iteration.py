@@ -53,6 +53,7 @@ class IteratedLoader(IterableDataset):
     """
 
     def __init__(self, loader: Any, seed: int, set_epoch: Callable[[int], None]) -> None:
+        """Wrap a loader that builds its own batches, to read it as iterable data with one batch per sample."""
         self._loader = loader
         self._seed = seed
         self._set_epoch = set_epoch

@@ -35,6 +35,7 @@ class PermutedBatches:
         return self.num_batches
 
     def __getitem__(self, number: int) -> list[int]:
+        """Return the sample indices of the epoch's batch with this number, without iterating over the sampler."""
         start = number * self.batch_size
         stop = min(start + self.batch_size, self.num_samples)
         if self.generator_state is None:
@@ -116,6 +117,7 @@ def _draws_as_expected(sampler: Any) -> bool:
 
 
 def _permutation_of(generator_state: bytes, num_samples: int) -> np.ndarray:
+    """Return the shuffled sample indices that `torch.randperm` draws from this generator state, in a compact dtype."""
     generator = torch.Generator()
     generator.set_state(torch.frombuffer(bytearray(generator_state), dtype=torch.uint8))
     dtype = torch.int32 if num_samples < 1 << 31 else torch.int64

@@ -282,6 +282,7 @@ class InterleavedRanks(Stream):
             self.resume(self.bookmarks | {rank: [*self.bookmarks.get(rank, [])[-1:], newest[rank]] for rank in newest})
 
     def resume(self, bookmarks: Any) -> None:
+        """Restore each rank's position in its streaming data from `bookmarks`, the saved reader states by rank."""
         self.bookmarks = bookmarks if isinstance(bookmarks, dict) else {}  # unless the script has changed its data
         for rank, reader in self._readers.items():
             if reader.stream is not None:

@@ -81,6 +81,7 @@ class LoaderProcessInit:
     """Initialises a loader process, and ties it to its worker: it has inherited sockets, so it must not outlive it."""
 
     def __init__(self, script_init: Callable[[int], None] | None) -> None:
+        """Build a DataLoader's `worker_init_fn`: keep the script's own, and what loader processes must inherit."""
         self._script_init = script_init
         self._worker_pid = os.getpid()
         self._flushes_denormals = are_flushed()
@@ -113,6 +114,7 @@ class Prefetcher:
         request_for: Callable[[BatchPosition], list[Any]] = lambda position: [position],
         needs_new_processes: Callable[[BatchPosition], bool] = lambda position: True,
     ) -> None:
+        """Prepare to load this worker's `upcoming` batches ahead of time, with the script's DataLoader settings."""
         self._script_loader = loader
         self._data = data
         self._upcoming = upcoming
@@ -407,6 +409,7 @@ class LaneReader:
     bookmarks: dict[str, list[Any]]
 
     def __init__(self, loader: Any, seed: int, lanes: int) -> None:
+        """Prepare to read a DataLoader's iterable data set as `lanes` sub-streams, each with some of its shards."""
         self._data = loader.dataset
         self._seed = seed
         self._num_lanes = lanes
@@ -625,6 +628,7 @@ class SeededSamples(IterableDataset):
     """
 
     def __init__(self, data: Any, seed: int) -> None:
+        """Wrap iterable data so that the RNGs are seeded for each sample, and a resumed run repeats the same draws."""
         self._data = data
         self._seed = seed
         self.passes = 0
@@ -669,6 +673,7 @@ class SeededSamples(IterableDataset):
                 yield sample
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the position to resume from: the number of samples read, and the data's and its iterator's states."""
         samples = self._samples
         data = self._data
         return {

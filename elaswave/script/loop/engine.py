@@ -49,6 +49,7 @@ class LoopEngine(Engine):
     ends_unsharded = False
 
     def __init__(self, member: Member, kept: Kept) -> None:
+        """Attach this engine to the worker, and create the training loop over the registered (`kept`) objects."""
         self.member = member
         member.engine = self
         self.num_shared = 0

@@ -346,6 +346,7 @@ class Loop:
             commit_step(self.member)
 
     def _take_step(self) -> Step:
+        """Return the step in progress and clear it, as it is about to be committed."""
         step = self.status.present_step
         assert step is not None
         self.status.present_step = None

@@ -38,6 +38,7 @@ class Reports:
     def __init__(
         self, member: "Member", workers: "ActiveWorkers", script: Script, status: LoopStatus, data: LoopData
     ) -> None:
+        """Prepare to write a loop's config and step events to the run folder, and to follow experiment trackers."""
         self._member = member
         self._workers = workers
         self._script = script

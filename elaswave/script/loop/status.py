@@ -77,6 +77,7 @@ class LoopStatus:
     """
 
     def __init__(self, member: Member, workers: ActiveWorkers, replay: Replay) -> None:
+        """Start the shared record of which loop, step and batch this worker is in, and of who the main worker is."""
         self._member = member
         self._workers = workers
         self._replay = replay

@@ -1,4 +1,4 @@
-"""Decides when a worker inspects its script, so that this takes a small share of its time (pure).
+"""Limits the time for inspections, the scans of a script's variables that find steps which a replay can skip (pure).
 
 A replay repeats all steps between two inspections that differ, and those before the first and after the last one of a
 loop. So inspections are most useful at both ends of a loop, and early in a training, when scripts make their objects.
@@ -21,7 +21,7 @@ REMEMBERED = 3  # how many of the latest inspections' durations are kept
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Budget:
-    """The time that a worker has spent on inspections, which decides when the next one is due."""
+    """The time that a worker has spent on scanning its script's variables, which decides when the next scan is due."""
 
     began_s: float
     last_s: float = 0.0  # when the last inspection ended
@@ -29,7 +29,7 @@ class Budget:
     costs_s: tuple[float, ...] = ()  # of the last inspections
 
     def after(self, began_s: float, ended_s: float) -> Self:
-        """Return the budget with one more inspection, which has run from `began_s` to `ended_s`."""
+        """Return the time budget after one more scan of the script's variables, from `began_s` to `ended_s`."""
         cost_s = ended_s - began_s
         costs_s = (*self.costs_s, cost_s)[-REMEMBERED:]
         return replace(self, last_s=ended_s, spent_s=self.spent_s + cost_s, costs_s=costs_s)

@@ -55,6 +55,7 @@ class Fallback:
     def __init__(
         self, member: Member, workers: ActiveWorkers, replay: Replay, has_open_step: Callable[[], bool]
     ) -> None:
+        """Save the working directory and environment, to restart the script if its replay of earlier steps fails."""
         self._member = member
         self._workers = workers
         self._replay = replay
@@ -182,6 +183,7 @@ def _install_excepthook() -> None:
 def _on_uncaught_error(
     show: Callable[..., object], kind: type[BaseException], error: BaseException, trace: TracebackType | None
 ) -> None:
+    """Act as `sys.excepthook`: let a failed replay of earlier steps restart the process, or else `show` the error."""
     if Fallback.watching is not None:
         Fallback.watching.on_error(error)
     show(kind, error, trace)

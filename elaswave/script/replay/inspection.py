@@ -1,4 +1,4 @@
-"""Finds the steps that a replay can skip: between two steps, workers inspect what their script holds.
+"""Finds the steps that a new worker need not replay, by scans of the script's variables (inspections) between steps.
 
 If two inspections find the same structure, the steps between them have changed nothing but values. The journal then
 gets a skip that has these values, and adjacent skips merge. So a replay runs the first and the last step of each loop,
@@ -47,7 +47,7 @@ Positions = Sequence[counters.Position]  # of the iterators of the loops around 
 
 
 class Inspection(NamedTuple):
-    """What the script held before a line of the journal; it keeps nothing of that alive."""
+    """A scan of the script's variables before a line of the replay log; it keeps none of them alive."""
 
     line: int
     step: int
@@ -57,7 +57,7 @@ class Inspection(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a worker tells the others about the changes since its inspection before the journal's `line`.
+    """What a worker tells the others about its variables' changes since it scanned them before the replay log's `line`.
 
     `line` is None for the first inspection of a loop.
     """
@@ -71,7 +71,7 @@ class Report(NamedTuple):
 
 
 class SkippedSteps(NamedTuple):
-    """The content of a skip: where the loop stands after it, the paths that have changed, and their small values."""
+    """What a replay sets in place of skipped steps: the loop's position, and the changed variables' small values."""
 
     step: int
     next_batch: Sequence[int]
@@ -81,14 +81,14 @@ class SkippedSteps(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The paths whose structure, and those whose value, differs from that of the last inspection."""
+    """The script's variables, by path, whose object structure or whose value has changed since the last scan."""
 
     structure: list[str]
     values: set[str]
 
 
 class Inspector:
-    """Inspects the script between steps, records the steps that a replay can skip, and applies such skips.
+    """Scans the script's variables between steps, records which steps a replay can skip, and skips them in a replay.
 
     Attributes:
         causes: the paths for which steps can't be skipped, with the number of these steps.
@@ -96,6 +96,10 @@ class Inspector:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Set up the periodic scans of the script's variables, which find the steps that a new worker need not replay.
+
+        Steps can be skipped if they have changed only values, and have made no objects or hooks.
+        """
         self._loop = loop
         self._clock = loop.member.recorder.clock
         self._is_on = loop.member.config.elasticity.script_state is ScriptState.SHARE
@@ -121,14 +125,14 @@ class Inspector:
         self._num_entries += 1
 
     def begin_loop(self) -> None:
-        """Start the inspections of a loop, once this worker has the state and begins to train."""
+        """As this worker begins to train, start scanning its variables for steps that a new worker need not replay."""
         self._last = None
         if self._is_on:
             self._budget = self._budget or Budget(began_s=self._clock.monotonic())
 
     @property
     def num_settled_lines(self) -> int:
-        """The number of the journal's first lines that no later inspection will mark as skippable.
+        """The number of the replay log's first lines that no later scan of the script will mark as skippable.
 
         Only these are sent to new workers in advance.
         """
@@ -216,7 +220,7 @@ class Inspector:
         reports: Sequence[Report],
         present: Values | None,
     ) -> None:
-        """Let replays skip the steps between the `last` inspection and this one, if all workers' `reports` allow it.
+        """Let replays skip the steps between two scans of the script's variables, if all workers' `reports` allow it.
 
         Otherwise note what prevents the skip. `findings` has this worker's differences between the two, and `present`
         its values, or None if they could not be read.
@@ -280,14 +284,14 @@ class Inspector:
     # -- what is compared ----------------------------------------------------------------------------------------
 
     def _inspect_script(self) -> tuple[Values | None, Inspection]:
-        """Read what the script holds. If that fails, there are no values, and the steps around aren't skipped."""
+        """Scan the script's variables. If that fails, there are no values, and replays don't skip the steps around."""
         with omissions.tolerated(f"new workers and resumed runs must replay more steps, because of {UNINSPECTED}"):
             return self._read_script()
         loop = self._loop
         return None, Inspection(loop.replay.journal.position, loop.member.step, {UNINSPECTED: True}, {}, [])
 
     def _read_script(self) -> tuple[Values, Inspection]:
-        """Return the script's present values, and an inspection with their structure and digests."""
+        """Return the present values of the script's variables, and a record of their object structure and hashes."""
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
@@ -298,7 +302,7 @@ class Inspector:
         return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests, positions)
 
     def _compare(self, last: Inspection, inspection: Inspection, present: Values | None) -> Findings:
-        """Return the paths whose structure, and those whose value, has changed from the `last` inspection to this one.
+        """Return the script's variables whose object structure, and those whose value, has changed between two scans.
 
         A change of structure keeps a replay from skipping the steps in between.
         """
@@ -321,7 +325,7 @@ class Inspector:
         }
 
     def _inspect_loop(self, present: Values) -> tuple[Structure, Positions]:
-        """Return the structure of the loops around the steps, and the positions of their counters.
+        """Describe the script's loops around the steps, for a comparison with a later step, and return their counters.
 
         Around a call of `next`, any loop of any running function may advance.
         """
@@ -335,7 +339,7 @@ class Inspector:
         return structure, [*map(counters.position_of, stacks.counters)]
 
     def _structure_of_for(self, place: stack.CallSite) -> Structure:
-        """Return the structure of a plain `for` loop over the steps.
+        """Describe a plain `for` loop over the steps; a replay can skip steps only while the description is the same.
 
         An iterator that wraps the steps advances in each step, and only the count of `enumerate` can be set.
         """
@@ -364,7 +368,7 @@ class Inspector:
     # -- skips ---------------------------------------------------------------------------------------------------
 
     def _skip_since(self, last: Inspection, inspection: Inspection, paths: Collection[str], present: Values) -> Skip:
-        """Return the record by which a replay skips the steps since the `last` inspection.
+        """Return the record by which a replay skips the steps since the `last` scan of the script's variables.
 
         It has the present values of the changed `paths`, and is merged with a skip that ends where it begins.
         """
@@ -403,7 +407,7 @@ class Inspector:
 
 
 def _move_counters(skipped: SkippedSteps, *, by_rest: bool) -> None:
-    """Set the counters of the loops around `next` to their positions after a skip; raises Differs if they don't fit.
+    """Advance the script's loop counters past the steps that a replay skips; raises Differs if the loops don't fit.
 
     `by_rest`: a range is only to have as many numbers left, as the script may count from a checkpoint of its own.
     """

@@ -58,6 +58,7 @@ class Journal:
     """
 
     def __init__(self) -> None:
+        """Start an empty, compressed log of the job's steps, which new workers replay to catch up."""
         self.position = 0
         self.size = 0
         self._blocks: list[Block] = []
@@ -110,6 +111,7 @@ class Journal:
             self._append_block(block)
 
     def _append_block(self, block: Block) -> None:
+        """Append a compressed block of lines to the replay log, and drop old blocks if the log has grown too large."""
         self._blocks.append(block)
         self._tail_first = block.stop
         self.size += len(block.data)

@@ -51,6 +51,7 @@ class Newcomer:
         catch_up: RankCatchUp,
         move_to: Callable[[int], None],
     ) -> None:
+        """Prepare a spare or a replacement to catch up with a running job: it gets the replay log, then the state."""
         self.member = member
         self._workers = workers
         self._replay = replay

@@ -1,4 +1,4 @@
-"""The numbers that tensors give the script between two events, by `item()`, `if tensor:` and the like.
+"""Records what `item()`, `if tensor:` and similar reads of tensors return, so that a replay takes the same branches.
 
 Workers note them by call site. A process that replays steps has untrained weights, so it gets the
 noted numbers at the same call sites, and decides as the others did.
@@ -45,7 +45,7 @@ Noted = Mapping[str, list[Any]]  # values by call site, in the order in which th
 
 
 class Numbers:
-    """Notes the numbers that tensors give the script, or gives it the noted ones in a replay.
+    """Records the values that the script reads from tensors, or returns the recorded ones in a replay of earlier steps.
 
     Attributes:
         is_active: the script's code runs, outside of the loop over batches, where each worker has other numbers.
@@ -53,6 +53,11 @@ class Numbers:
     """
 
     def __init__(self) -> None:
+        """Start an empty record of what `item()`, `bool()` and similar reads of tensors return, by call site.
+
+        A new worker replays earlier steps with untrained weights. It gets the recorded values, so that its script takes
+        the same branches.
+        """
         self.is_active = False
         self.noted: dict[str, list[Any]] = {}
         self._elements_left = ELEMENTS_MAX
@@ -60,7 +65,7 @@ class Numbers:
         self._thread = threading.main_thread().ident
 
     def take_noted(self) -> Noted:
-        """Return the numbers that were noted since the last call, and start a new list."""
+        """Return the results of `item()` and similar reads of tensors since the last call, and start a new record."""
         noted = self.noted
         self.noted = {}
         self._elements_left = ELEMENTS_MAX
@@ -74,7 +79,7 @@ class Numbers:
         self._given = None if noted is None else {call_site: deque(values) for call_site, values in noted.items()}
 
     def ask(self, tensor: torch.Tensor, caller: FrameType, compute: Callable[[], Any]) -> Any:
-        """Return the result of reading a tensor: the next given number of the call site, or else that of `compute`.
+        """Read a tensor, as by `item()`: return the call site's next recorded value in a replay, or else `compute()`.
 
         Outside of a replay, the computed result is noted.
         """
@@ -102,7 +107,7 @@ def _encoded(value: Any) -> Any:
 
 
 def _decoded(noted: Any, compute: Callable[[], Any]) -> Any:
-    """Return the value that `_encoded` has noted. If the tensor's own array is equal, return that one."""
+    """Decode the recorded result of a tensor read. If the tensor's own array is equal, return that one."""
     if not isinstance(noted, list):
         return json.loads(noted) if isinstance(noted, str) else noted
     dtype, shape, data = noted
@@ -150,7 +155,7 @@ def activate(numbers: Numbers | None) -> None:
 
 
 def _intercepted(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of `Tensor`, so that its calls go through the active `Numbers`."""
+    """Wrap a method of `Tensor` such as `item`, so that its results are recorded, or replaced by those in a replay."""
     warns_of_gradients = method.__name__ in ("__float__", "__int__")
 
     @wraps(method)

@@ -82,6 +82,7 @@ class RankCatchUp:
     """Brings a rank's replacement from its replay, by way of the safe point, to the place where the survivors wait."""
 
     def __init__(self, loop: "Loop") -> None:
+        """Prepare a failed rank's replacement to replay up to that rank's last snapshot, and then to rejoin."""
         self._loop = loop
         self.stage = CatchUpStage.NOT_AWAITED
         self._point: SafePoint | None = None

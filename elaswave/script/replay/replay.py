@@ -94,6 +94,7 @@ class Replay:
     _newcomer: "Newcomer"
 
     def __init__(self, setting: ScriptState, as_successor: SuccessorRole) -> None:
+        """Set up the recording and replay of the job's steps, by which a new process rebuilds its script's state."""
         self._as_successor = as_successor
         self.journal = Journal()
         self.numbers = Numbers()

@@ -50,6 +50,7 @@ class ReplayedSteps:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Prepare to run a new worker's script through steps that others have done, with their recorded results."""
         self._loop = loop
         self.inspector = Inspector(loop)
         self.fallback = Fallback(loop.member, loop.workers, loop.replay, lambda: loop.status.present_step is not None)

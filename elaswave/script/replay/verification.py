@@ -55,6 +55,7 @@ class Verification:
     def __init__(
         self, member: Member, workers: ActiveWorkers, replay: Replay, status: LoopStatus, fallback: Fallback
     ) -> None:
+        """Prepare the check that a resumed run's first step gives the same weights as in the earlier run."""
         self._member = member
         self._workers = workers
         self._replay = replay

@@ -20,6 +20,7 @@ class Scope:
     """
 
     def __init__(self, node: ast.Module | ast.FunctionDef, path: str) -> None:
+        """Index the AST of a function or module: what is assigned to each name, and which names other scopes see."""
         self.path = path
         self.body = node.body
         self.signature = node.args if isinstance(node, ast.FunctionDef) else None

@@ -112,6 +112,7 @@ class Changes:
     """
 
     def __init__(self, setting: ScriptState) -> None:
+        """Prepare to track which of the script's variables change during training, to send those to new workers."""
         self._setting = setting
         self._baseline: Baseline | None = None
         self.skipped_paths = set[str]()

@@ -360,6 +360,7 @@ class OnDevice:
     """Holds back changes with tensors on a device until after the next step, so that the host waits for nothing."""
 
     def __init__(self) -> None:
+        """Start empty queues for changed variables with GPU tensors, read a step later to avoid a host sync."""
         self._copies = list[DeviceCopy]()
         self._changes = list[Mapping[str, Change | None]]()
         self._reads = list[device_copies.PendingRead]()

@@ -294,6 +294,7 @@ class Key(NamedTuple):
 
 
 def set_part(holder: Any, name: str | Key, value: Any) -> None:
+    """Set an item of a container if `name` is a `Key`, and otherwise an attribute of an object."""
     if isinstance(name, Key):
         holder[name.key] = value
     else:

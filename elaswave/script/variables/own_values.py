@@ -65,6 +65,7 @@ class OwnValues:
         left_out: Callable[[], Collection[int]],
         further_roots: Callable[[], Roots] = dict,
     ) -> None:
+        """Prepare to capture changes of this rank's Python variables, so that its replacement can go on with them."""
         self._script_roots = roots
         self._further_roots = further_roots
         self._kept_ids = left_out

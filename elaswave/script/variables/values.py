@@ -161,6 +161,7 @@ def short_digest(text: str | bytes) -> int:
 
 
 def has_state(generator: Any) -> bool:
+    """Return whether a random number generator has a state that can be saved and restored."""
     try:
         rng_resharding.state_of(generator)
     except NotImplementedError:  # it draws from the operating system

@@ -52,6 +52,7 @@ class Peers:
     """
 
     def __init__(self, service: "NodeService") -> None:
+        """Give this node an id, under which its agent coordinates restarts of all workers with the other agents."""
         self._service = service
         self.node_id = secrets.token_hex(6)
         self.min_nodes = service.min_nodes

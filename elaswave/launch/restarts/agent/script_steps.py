@@ -32,6 +32,7 @@ class ScriptSteps:
     """Follows a script's steps and saves from one start to the next; `record` is the newest that this node knows."""
 
     def __init__(self, ranks: LocalRanks, script: StartedScript) -> None:
+        """Follow the steps and checkpoints that a non-elastic script's workers report, across their restarts."""
         self._ranks = ranks
         self._script = script
         self._board = script.board

@@ -62,6 +62,7 @@ class StallMeter:
     """Turns the samples of this node's processes in one round into a `Stall` (pure)."""
 
     def __init__(self, timeouts: Timeouts, now: float) -> None:
+        """Start measuring how long this node's workers have begun no new collective, to detect a hang."""
         self._timeouts = timeouts
         self._samples: Mapping[int, Sample] = {}
         self._busy_at: dict[int, float] = {}
@@ -148,6 +149,7 @@ def describe(positions: Sequence[Position]) -> str:
 
 
 def _describe_groups(positions: Sequence[Position]) -> Iterator[str]:
+    """Yield the phrases of a hang report, one for each run of ranks at the same line and count of collectives."""
     for (count, line), group in itertools.groupby(positions, lambda position: (position.collectives, position.line)):
         ranks = [str(position.rank) for position in group]
         subject = f"rank {ranks[0]} is" if len(ranks) == 1 else f"ranks {', '.join(ranks)} are"
@@ -171,6 +173,7 @@ class HangWatch:
     """Watches the processes of one round on this node."""
 
     def __init__(self, service: "NodeService", round_number: int) -> None:
+        """Start hang detection for this node's workers, for one attempt (round) between two restarts of the script."""
         self._service = service
         self._round_number = round_number
         self._meter = StallMeter(service.timeouts, SYSTEM.monotonic())

@@ -39,6 +39,7 @@ class Saver:
     """The saves of one worker, and of processes that it forks; only rank 0 has a `watch`."""
 
     def __init__(self, board: Board, rank: int, local_rank: int, watch: ResumeWatch | None) -> None:
+        """Prepare a worker's atomic `torch.save`, which reports each save to the agent through the shared `board`."""
         self._board = board
         self._rank = rank
         self._local_rank = local_rank

@@ -38,6 +38,7 @@ class StepCounter:
     """
 
     def __init__(self, board: Board, watch: ResumeWatch | None) -> None:
+        """Prepare to count a non-elastic script's optimizer steps, and to report them to the agent through `board`."""
         self._board = board
         self._watch = watch
         self._pid = os.getpid()

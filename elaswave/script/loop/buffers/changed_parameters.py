@@ -79,6 +79,10 @@ class ForwardUpdatedParameters:
     """
 
     def __init__(self, modules: Iterable[nn.Module], trained: Iterable[nn.Parameter]) -> None:
+        """Select the untrained, unsharded parameters, which forward() may update in place, as it does an EMA teacher.
+
+        If copies of them would take too much memory, they are expected to stay constant.
+        """
         left_out = set(trained)
         names = {parameter: name for module in modules for name, parameter in module.named_parameters()}
         self._names = {

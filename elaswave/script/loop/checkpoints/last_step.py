@@ -48,6 +48,7 @@ class LastStep:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Prepare to retain the state after the final step, to checkpoint it if a worker fails in the code after it."""
         self._loop = loop
         self.script_state = dict[str, Any]()
         self.values: Any = None

@@ -68,6 +68,7 @@ class Checkpointing:
     saver: "StateSaver"
 
     def __init__(self, loop: "Loop") -> None:
+        """Set up a training loop's checkpoint decisions, including the saves after its last step and after an error."""
         self._loop = loop
         self.last_step = LastStep(loop)
         self.late_refusal = LateRefusal(loop)
@@ -229,6 +230,7 @@ class StateSaver:
     """
 
     def __init__(self, member: "Member", kept: Kept, state: Callable[[], dict[str, Any]]) -> None:
+        """Prepare to save and load checkpoints of replicated (unsharded) training state, which `state` returns."""
         self._member = member
         self._checkpoints = member.checkpoints
         self._kept = kept
@@ -367,6 +369,7 @@ class StateSaver:
     # -- which training it is ----------------------------------------------------------------------------------
 
     def _manifest(self, digest: int, state: Mapping[str, Any]) -> Manifest:
+        """Return a checkpoint's metadata: its step, hash and shapes, and the settings that a resumed run compares."""
         member = self._member
         manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
         marks = start_seed.marks() | {key: True for key in (BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY) if key in state}

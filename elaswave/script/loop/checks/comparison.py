@@ -42,6 +42,7 @@ class StateComparison:
     _buffers: Buffers  # of the present loop
 
     def __init__(self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus) -> None:
+        """Set up the check in each step that all data-parallel replicas still have identical weights and buffers."""
         self._member = member
         self._kept = kept
         self._workers = workers

@@ -62,6 +62,7 @@ class DataFlow(RecordingMode):
     supports_higher_order_operators = True  # such as flex attention
 
     def __init__(self, place_in_script: Callable[[], str] = str) -> None:
+        """Prepare to trace one batch's torch operations, to learn why computing it twice gave different gradients."""
         super().__init__()
         self._place_in_script = place_in_script
         self._writers = WeakKeyDictionary[torch.UntypedStorage, Call]()
@@ -73,6 +74,7 @@ class DataFlow(RecordingMode):
 
     @contextmanager
     def recording(self) -> Iterator[None]:
+        """Trace torch's operations within this context, and remove the tracing hooks when it ends."""
         try:
             with super().recording():
                 yield

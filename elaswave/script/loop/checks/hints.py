@@ -40,6 +40,7 @@ class Hints:
     expects_own_buffers: ClassVar[bool] = False  # the script has told DDP not to broadcast its buffers
 
     def __init__(self, kept: Kept, script: Script, status: LoopStatus) -> None:
+        """Set up the one-time warnings about likely mistakes in the user's training loop."""
         self._kept = kept
         self._script = script
         self._status = status

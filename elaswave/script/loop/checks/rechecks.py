@@ -74,6 +74,7 @@ class Rechecks:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Set up the detection of silent data corruption: workers recompute each other's batches and compare hashes."""
         self._loop = loop
         self.referee = Referee(loop.member)
         self.pending: list[Recheck] = []

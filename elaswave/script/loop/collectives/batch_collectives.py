@@ -76,6 +76,11 @@ class BatchCollectives:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Prepare to serve the collectives that a script calls inside a batch, even with fewer workers than ranks.
+
+        A worker then computes several ranks' batches in turn. It guesses the values that aren't computed yet, and the
+        step is computed again if a guess was wrong.
+        """
         self._loop = loop
         self.round_size = 0
         self.were_imitated = False

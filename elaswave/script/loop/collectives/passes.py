@@ -121,6 +121,7 @@ class Attempt:
     """One rank's batch in a pass, whose collectives are answered with known results or with guesses."""
 
     def __init__(self, rank: int, ranks: int, knowledge: Knowledge) -> None:
+        """Begin one computation of a rank's batch, whose collectives return known results (`knowledge`) or guesses."""
         self._rank = rank
         self._ranks = ranks
         self.knowledge = knowledge

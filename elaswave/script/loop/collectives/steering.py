@@ -75,6 +75,10 @@ class Steering:
     """
 
     def __init__(self, member: Member, replay: Replay, status: LoopStatus, data: LoopData, ranks: "Ranks") -> None:
+        """Track which of the script's collectives may affect training, as through a scheduler or early stopping.
+
+        Such a collective must not run without the value of a failed rank.
+        """
         self._member = member
         self._replay = replay
         self._status = status

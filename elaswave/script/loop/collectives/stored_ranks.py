@@ -38,6 +38,7 @@ class StoredRanks:
     """Compares the models' integers with the workers' ranks, once, in the first pass in which the script gathers."""
 
     def __init__(self, kept: Kept, workers: ActiveWorkers, status: LoopStatus) -> None:
+        """Prepare the check for a model that has cached its rank, which would be wrong for a failed rank's batch."""
         self._kept = kept
         self._workers = workers
         self._status = status

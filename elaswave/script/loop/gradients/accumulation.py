@@ -29,6 +29,7 @@ class UnusedGradients:
     """
 
     def __init__(self, member: Member, kept: Kept, status: LoopStatus, hints: Hints) -> None:
+        """Prepare to detect scripts that accumulate gradients across steps, though each step begins without any."""
         self._member = member
         self._kept = kept
         self._status = status

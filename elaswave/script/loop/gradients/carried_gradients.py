@@ -29,6 +29,7 @@ class CarriedGradients:
     """
 
     def __init__(self, member: Member, kept: Kept, replay: Replay, status: LoopStatus) -> None:
+        """Prepare to preserve `.grad` across steps, if the script calls `optimizer.step()` only every few batches."""
         self._member = member
         self._kept = kept
         self._replay = replay

@@ -40,6 +40,7 @@ class Kernels:
     def __init__(
         self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus, on_noise: Callable[[], None]
     ) -> None:
+        """Prepare the choice of deterministic attention, and listen for operations without a deterministic kernel."""
         self._member = member
         self._kept = kept
         self._workers = workers
@@ -64,6 +65,7 @@ class Kernels:
             exemptions.install()
 
     def close(self) -> None:
+        """Switch deterministic attention off, and stop watching for attention calls and nondeterministic operations."""
         self._stop_counting()
         attention.deactivate()
         self.attention = ""
@@ -137,6 +139,7 @@ class Kernels:
         return is_strict and self._status.is_main and not this_worker.has_joined_late and self._member.device != CPU
 
     def _stop_counting(self) -> CallCounter | None:
+        """Stop counting the calls of attention kernels, and return the counter if one was running."""
         counter = self._counter
         self._counter = None
         if counter is not None:

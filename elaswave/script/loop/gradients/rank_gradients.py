@@ -33,6 +33,7 @@ class RankGradients:
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Start an empty floating-point sum of one rank's gradients over a step's micro-batches, as in DDP."""
         self._parameters = parameters
         self._sums: dict[int, torch.Tensor] = {}  # by index of the parameter
         self.has_begun = False

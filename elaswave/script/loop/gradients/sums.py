@@ -49,6 +49,7 @@ class Gradients:
     """
 
     def __init__(self, kept: Kept, numerics: Numerics) -> None:
+        """Set up gradient accumulation for the registered models, and the check that gradients are reproducible."""
         self._kept = kept
         self.numerics = numerics
         self._is_narrowed = False

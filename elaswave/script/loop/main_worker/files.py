@@ -41,6 +41,7 @@ class Files:
     """Files that a script lets one worker write for all; they exist on return, even if workers are lost meanwhile."""
 
     def __init__(self, loop: "Loop") -> None:
+        """Track the files that the main worker writes for all workers by `job.save`, and `job.on_main`'s results."""
         self._loop = loop
         self._saved_paths: list[str] = []  # where the last values of `save` lie, the newest last
         self._num_saves = 0  # values that the job has saved

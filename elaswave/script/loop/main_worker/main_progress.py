@@ -78,6 +78,7 @@ class Wait:
     """A worker's wait for the main one to pass a position. `asked` is the worker from which it expects the answer."""
 
     def __init__(self, communicator: Communicator, position: bytes) -> None:
+        """Begin waiting until the main worker has passed `position`, an encoded place in the script."""
         self.asked = ""
         self._communicator = communicator
         self._position = position

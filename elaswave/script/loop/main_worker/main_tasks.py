@@ -104,6 +104,7 @@ class MainTasks:
     """
 
     def __init__(self) -> None:
+        """Track the script's `if is_main:` sections, so that another worker can run one if the main worker fails."""
         self.last_loop: Callable[[], Loop | None] = lambda: None
         self._pid = 0  # of the worker; its children inherit this object
         self._section = b""
@@ -310,6 +311,7 @@ class MainTasks:
         )
 
     def _newest_view(self) -> View | None:
+        """Return the newest membership view that this process knows, in or between trainings; None without one."""
         if (membership := interim_membership()) is not None:
             return membership.client.view
         loop = self._loop()

@@ -123,6 +123,7 @@ class OutsideTraining:
         return member.starts_as_main if member.view is None else member.index == 0
 
     def _wait(self) -> None:
+        """Pause for one polling interval in a wait for the main worker, and receive membership changes if connected."""
         if (membership := self._membership) is not None and membership.has_state:
             with suppress(PeerLost):
                 membership.communicator.poll(POLL_S)  # receives views

@@ -70,6 +70,7 @@ class Leader:
     """
 
     def __init__(self) -> None:
+        """Prepare a surviving worker to hand its state to the replacement of a failed main worker."""
         self.has_successor_ended = False
         self._handover: Handover | None = None
         self._state: tuple[str, Point] | None = None  # the file and point of the state sent, while that is valid
@@ -195,6 +196,7 @@ class Successor(SuccessorRole):
     """
 
     def __init__(self) -> None:
+        """Prepare a failed main worker's replacement to get a survivor's state, and to run the main-only code."""
         self._handover: Handover | None = None
         self._name = ""  # of the last request
         self._request = Request(None, "", "", None)

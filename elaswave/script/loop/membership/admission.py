@@ -1,4 +1,4 @@
-"""How a new member of a loop gets the state.
+"""How a new worker joins a running training loop, and gets the model and optimizer state.
 
 It replays steps that the others have done, see `replay`. It gets most lines of the journal with its first view. Between
 two steps it gets those that it lacks, and the state when it has replayed all.
@@ -38,7 +38,7 @@ MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
 
 
 class MemberProgress(NamedTuple):
-    """What a member reports of its progress when old and new members meet."""
+    """What each worker reports of its progress when new workers ask to join."""
 
     journal_lines: int
     can_join: bool
@@ -50,7 +50,7 @@ class MemberProgress(NamedTuple):
 
 
 class Admission:
-    """Gives new members the journal and the state, and adds them to the active workers. Both sides use it.
+    """Sends new workers the replay log (journal) and the training state, and makes them active. Both sides use it.
 
     Attributes:
         ready_signals: by worker id, the receipt of a child's message that its subtree has replayed all it knows.
@@ -59,6 +59,10 @@ class Admission:
     """
 
     def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
+        """Set up the protocol by which new workers join a running job: they replay its steps, and then get its state.
+
+        `ready_signals` has the pending receives, by worker id, of the messages that new workers have caught up.
+        """
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
@@ -71,22 +75,22 @@ class Admission:
         self._member_ids = frozenset[str]()  # of the last view
 
     def note_members(self, worker_ids: Collection[str]) -> None:
-        """Record the members of a new view, and expect ready signals if some of them are new."""
+        """Record the workers after a membership change, and expect the new ones to signal when they have caught up."""
         self._expects_signals = not self._member_ids.issuperset(worker_ids)
         self._member_ids = frozenset(worker_ids)
 
     def _new_members(self) -> list[int]:
-        """Return the numbers of the members that lack the state, in the group of all members."""
+        """Return the ranks of the workers that lack the training state, in the group of all workers."""
         members = self._member.world().members
         with_state = {*self._workers.ids}
         return [peer for peer, worker_id in enumerate(members) if worker_id not in with_state]
 
     def _source(self) -> int:
-        """Return the number of the member that sends journal and state, in the group of all members."""
+        """Return the rank of the worker that sends new ones the replay log and the state, among all workers."""
         return self._member.world().members.index(self._workers.ids[0])
 
     def _neighbours(self) -> tuple[int | None, list[int]]:
-        """Return this member's parent and children in the tree of signals, as numbers in the group of all members.
+        """Return this worker's parent and children, as ranks, in the tree along which new workers signal readiness.
 
         Only the source and the new members are in that tree.
         """
@@ -97,7 +101,7 @@ class Admission:
     # -- the side of the members with the state ----------------------------------------------------------------
 
     def are_all_ready(self) -> bool:
-        """Return whether all new members have replayed what they know of the journal, perhaps after a wait.
+        """Return whether all new workers have replayed the steps that they were sent, perhaps after a wait.
 
         They tell only the first worker, so the answer is True on all others.
         """
@@ -121,7 +125,7 @@ class Admission:
         return True
 
     def meet_replacements(self, limit_s: float) -> None:
-        """Meet the replacements of missing ranks, if they finish their replay within the limit; else poll briefly.
+        """Synchronize with failed ranks' replacements if they finish their replay within the limit; else poll briefly.
 
         The survivors call this again and again while they wait for those ranks.
         """
@@ -129,14 +133,14 @@ class Admission:
             poll_peers(self._member)
 
     def _welcome_within(self, limit_s: float) -> bool:
-        """Meet the new members if all are ready within the limit, and return whether they were. Collective."""
+        """Send new workers more steps or the state if all are ready in time; return whether they were. Collective."""
         self._listen_for_signals()
         if are_ready := all(gather_json(self._workers.group, self._wait_for_signals(limit_s))):
             self.welcome()
         return are_ready
 
     def _listen_for_signals(self) -> None:
-        """Post a receive for the ready signal of each child in the tree, if this is the first worker."""
+        """On the first worker, post receives for the messages by which new workers tell that they have caught up."""
         world = self._member.world()
         if not self._workers.is_first or world.size == len(self._workers.ids):
             return
@@ -368,7 +372,7 @@ class Admission:
             loop.ranks.snapshots.share_again()
 
     def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
-        """Broadcast a range of the journal's lines from the first worker to the new members, for their replay.
+        """Broadcast a range of the replay log's lines from the first worker to the new workers.
 
         `is_resuming`: the lines are those of the checkpoint that the run resumes from.
         """
@@ -400,7 +404,7 @@ class Admission:
             self._pass_lines(fewest_lines, lines[source], is_resuming=resuming[source])
 
     def _admit(self, joining: Sequence[int], *, compares_scripts: bool, compares_data: bool) -> None:
-        """Give the state to new members that have replayed all steps, and make them active. Collective.
+        """Send the training state to new workers that have replayed all steps, and make them active. Collective.
 
         `joining` has their numbers in the group of all members. With `compares_scripts` they also get the script's
         variables that differ from the others'. With `compares_data`, one that has other data isn't admitted.
@@ -460,7 +464,7 @@ class Admission:
         self._loop.script.compare(self._workers.group, survivors, newcomers, self._member.device)
 
     def _pass_state(self, joining: Sequence[int]) -> None:
-        """Send the loop's state from the source to the joining members. The others have it, or aren't ready for it."""
+        """Send the training state from the first worker to the joining ones. The others have it, or aren't ready."""
         engine = self._loop.engine
         workers = self._workers
         world = self._member.world()

@@ -81,6 +81,7 @@ class Boundaries:
     """
 
     def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
+        """Set up the synchronization points before, between and after the steps, at which workers join or leave."""
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers

@@ -29,6 +29,7 @@ class Meetings:
     """
 
     def __init__(self, membership: InterimMembership, meanwhile: Callable[[], None]) -> None:
+        """Set up barriers and gathers among the surviving workers after a training, when there is no process group."""
         self.count = 0
         self.membership = membership
         self._communicator = membership.communicator

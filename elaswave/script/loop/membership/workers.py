@@ -55,6 +55,7 @@ class ActiveWorkers:
     """
 
     def __init__(self, member: Member, known: KnownWorkers, abandon_step: Callable[[], bool]) -> None:
+        """Track which workers hold the training state, starting from what was `known` after the last training."""
         self._member = member
         self.after_recovery: Callable[[], None] = lambda: None
         self._abandon_step = abandon_step
@@ -69,6 +70,7 @@ class ActiveWorkers:
         self._training_and_loop = known.training_and_loop
 
     def as_known_workers(self) -> KnownWorkers:
+        """Return the workers' ids and barrier counts, which carry over to the script's next training."""
         return KnownWorkers(
             ids=self.ids,
             agreements=self.agreements,

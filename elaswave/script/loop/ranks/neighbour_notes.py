@@ -73,6 +73,7 @@ def parts_of(note: bytes) -> tuple[bytes, bytes]:
 
 
 def _decoded(row: str) -> bytes:
+    """Decode the base64 text in which another worker has sent its script's variables."""
     try:
         return base64.b64decode(row)
     except ValueError:

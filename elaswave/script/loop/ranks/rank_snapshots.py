@@ -121,6 +121,10 @@ class RankSnapshots:
         status: LoopStatus,
         ranks: "Ranks",
     ) -> None:
+        """Set up snapshots of each rank's Python variables on its neighbours, for a failed rank's replacement.
+
+        The replacement goes on from the newest snapshot (the safe point), with the logged results of later collectives.
+        """
         self._member = member
         self._kept = kept
         self._script = script

@@ -92,6 +92,10 @@ class Ranks:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Set up the mapping of a framework script's ranks to workers, and the recovery of a rank whose worker fails.
+
+        The survivors wait for its replacement, or else emulate the missing rank, or save and end.
+        """
         self._loop = loop
         self.snapshots = RankSnapshots(
             loop.member, loop.kept, loop.script, loop.replay, loop.workers, loop.status, self
@@ -310,6 +314,7 @@ class Ranks:
         return [*self.mode, *flags, loop.reports.voted_epoch, self.snapshots.for_checkpoint]
 
     def load(self, state: Sequence[Any]) -> None:
+        """On a joining worker, adopt the others' bookkeeping of ranks, collectives and evaluations, from `state()`."""
         version, main_rank, *flags, self._loop.reports.voted_epoch, self.snapshots.for_checkpoint = state
         of_collectives, self._loop.status.num_evaluations, self.has_evaluated, self.owes_checkpoint = flags
         self._loop.collectives.load(of_collectives)

@@ -15,6 +15,7 @@ class Schedules:
     """The options of the kept optimizers, and the schedulers that are kept or that the script holds."""
 
     def __init__(self, kept: Kept, script: Script) -> None:
+        """Find the script's learning rate schedulers, whose states are recorded for a failed rank's replacement."""
         self._kept = kept
         held = {path: part for reached in script.reachable_objects() for path, _, part in reached.parts()}
         candidates = held | {str(number): thing for number, thing in enumerate(kept.objects)}

@@ -88,6 +88,7 @@ class ShardedRanks:
         status: LoopStatus,
         ranks: "Ranks",
     ) -> None:
+        """Prepare to snapshot each rank's Python variables between a sharded model's steps, for use after a failure."""
         self._member = member
         self._engine = engine
         self._script = script

@@ -73,6 +73,7 @@ class StepCopies:
     """
 
     def __init__(self, member: Member, kept: Kept, replay: Replay, ranks: "Ranks") -> None:
+        """Prepare to copy a step's gradients and weights, for a replacement that repeats the code after `backward`."""
         self._member = member
         self._kept = kept
         self._replay = replay

@@ -34,6 +34,7 @@ class BatchAssignment:
     pieces = 1
 
     def __init__(self, workers: "ActiveWorkers", ranks: "Ranks") -> None:
+        """Start with no batches. Each step's micro-batches are divided among the workers, and again after a failure."""
         self._workers = workers
         self._ranks = ranks
         self.current = 0

@@ -58,6 +58,10 @@ class Evaluation(SharedBatches):
         return self._loop.assignment.current
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield this worker's share of the evaluation's batches, and log the results for workers that join later.
+
+        A worker that replays that log computes only the first batch, and takes the logged results.
+        """
         loop = self._loop
         if loop.replay.is_following:
             yield from self._replayed()

@@ -80,6 +80,7 @@ class Once:
         generators: OwnGenerators,
         seed_generators: Callable[..., None],
     ) -> None:
+        """Set up the cache behind `step.once`, so that a recomputed batch reuses non-repeatable calls' results."""
         self._member = member
         self._workers = workers
         self._replay = replay

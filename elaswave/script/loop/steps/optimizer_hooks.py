@@ -27,6 +27,7 @@ class OptimizerHooks:
     """
 
     def __init__(self, loop: "Loop") -> None:
+        """Prepare the hooks that run before and after each `optimizer.step()`; `install` registers them."""
         self._loop = loop
         self.has_stepped = False
         self.last_stepped = 0

@@ -32,6 +32,7 @@ class PassState:
     def __init__(
         self, member: Member, workers: ActiveWorkers, ranks: "Ranks", step_number: int, num_batches: int
     ) -> None:
+        """Start the bookkeeping for one pass over a step's micro-batches, which the gradient reduction then uses."""
         self._member = member
         self._workers = workers
         self._ranks = ranks

@@ -45,6 +45,7 @@ class Reduction:
     """One attempt to combine what all workers have computed in a pass over a step's batches."""
 
     def __init__(self, loop: "Loop", step: "Step", state: PassState, own_collected: Mapping[int, Any]) -> None:
+        """Prepare one attempt to reduce all workers' gradients, buffers and collected values after a step's batches."""
         self._loop = loop
         self._step = step
         self._pass = state

@@ -62,6 +62,10 @@ class RoundHooks:
         has_hooks: bool = True,
         shows_gradients: bool = True,
     ) -> None:
+        """Prepare to run a framework's hooks between a step's gradient accumulation rounds, once on every worker.
+
+        A round has one micro-batch of each rank, however many workers compute them.
+        """
         self._loop = loop
         self._step = step
         self._opens_rounds = opens_rounds

@@ -52,6 +52,7 @@ class SharedBatches:
     """Attributes that count as values of the script: it may hold a step or an evaluation, and read them later."""
 
     def __init__(self, assignment: BatchAssignment, replay: Replay, status: LoopStatus) -> None:
+        """Start with no results. The batches are divided among the workers, and logged numbers are reduced over all."""
         self._assignment = assignment
         self._replay = replay
         self._status = status
@@ -216,6 +217,7 @@ class NoCommunication(TorchDispatchMode):
     """Refuses operations that wait for other processes, as each batch is computed by one worker only."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a torch operation, but refuse a collective: workers have unequal batch counts, so it could hang."""
         if func.namespace in ("c10d", "_c10d_functional"):
             reason = (
                 "communicates with other workers in the loop over the step's batches, where each has a different "

@@ -19,6 +19,7 @@ class Steps(Iterator[Step]):
     """
 
     def __init__(self, steps: Iterator[Step], loader: Any, request: LoopRequest, on_entry: Callable[[], None]) -> None:
+        """Wrap the iterator over a loop's steps; `loader` and `request` give its `len()`, as for LR schedulers."""
         self._steps = steps
         self._loader = loader
         self._on_entry = on_entry
@@ -30,6 +31,7 @@ class Steps(Iterator[Step]):
         return self
 
     def __next__(self) -> Step:
+        """Return the next training step, and meanwhile mark this iterator as the one that the script is advancing."""
         self.is_running = True
         try:
             return next(self._steps)

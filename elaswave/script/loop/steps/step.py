@@ -62,6 +62,7 @@ class Step(SharedBatches):
     """
 
     def __init__(self, loop: "Loop", number: int, epoch: int, batches: range, *, ends_epoch: bool) -> None:
+        """Begin one optimizer step, whose micro-batches are those with the indices `batches` in the epoch."""
         super().__init__(loop.assignment, loop.replay, loop.status)
         self._loop = loop
         self.number = number

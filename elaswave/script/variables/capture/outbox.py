@@ -30,6 +30,7 @@ class Outbox:
     """
 
     def __init__(self) -> None:
+        """Start an empty buffer for the changes of this rank's Python variables that other workers don't have yet."""
         self.committed = RankValues()
         self.pending: dict[str, Change | None] = {}
         self.left_out: dict[str, bool] = {}

@@ -386,6 +386,7 @@ class RankValues:
 
 
 def values_of(*messages: bytes) -> RankValues:
+    """Rebuild a rank's Python variables by applying its encoded updates in order."""
     values = RankValues()
     for message in messages:
         values.apply(message)

@@ -65,6 +65,7 @@ class Watch:
     """
 
     def __init__(self, *, is_selective: bool = False) -> None:
+        """Start an empty mirror of the objects that the script can reach, with which later scans find changes."""
         self.kept: Collection[int] = ()
         self._is_selective = is_selective
         self._scans = 0
@@ -354,6 +355,7 @@ def _has_data(attributes: dict[str, Any]) -> bool:
 
 
 def _address_of_memory(tensor: torch.Tensor) -> int:
+    """Return the address of a tensor's storage, which its views share; 0 if it has none."""
     try:
         return tensor.untyped_storage().data_ptr()
     except RuntimeError:  # such as a sparse one
