@@ -11,7 +11,7 @@ from elaswave.cli.trial_runs import TrialRun, further_failure
 from elaswave.cli.trial_training import Training
 from elaswave.integrations.trial.course import STEPS, Kill, Milestone, Reached
 from elaswave.launch.command import short_path
-from elaswave.launch.restarts.agent.round_runner import AGAIN
+from elaswave.launch.restarts.agent.restart_coordinator import AGAIN
 from elaswave.reports.comparison import compare
 from elaswave.reports.mttr import recoveries
 from elaswave.state.numerics.attention_overhead import SUBJECT

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.communicator.group import Group
-from elaswave.core.checkpoint_fates import Fates, PartReport, PartState, SaveReport, decide
+from elaswave.core.checkpoint_outcomes import CheckpointOutcomes, PartReport, PartState, SaveReport, decide
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
 from elaswave.launch.command import tell_user
@@ -214,7 +214,7 @@ class CheckpointWriter:
                     self._fail(part.step, why, informs_user=informs_user)
                 return False
 
-    def _follow(self, fates: Fates, *, informs_user: bool) -> Fates:
+    def _follow(self, fates: CheckpointOutcomes, *, informs_user: bool) -> CheckpointOutcomes:
         """Act on what the members have agreed: report failed checkpoints, forget their parts, publish a ready one.
 
         Only the worker that has written the first part publishes it.

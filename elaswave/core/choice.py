@@ -25,7 +25,7 @@ _DOING = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outlook:
+class RecoveryEstimates:
     """The estimates that a choice depends on; times are in seconds, and infinite for what is impossible."""
 
     steps_left: int
@@ -37,7 +37,7 @@ class Outlook:
     admit_s: float  # to admit the spare, from either plan
 
 
-def decide(outlook: Outlook) -> tuple[Choice, str]:
+def decide(outlook: RecoveryEstimates) -> tuple[Choice, str]:
     """Return the choice that finishes the run first, and a text that compares it with the next best.
 
     On a tie, the less disruptive choice wins.
@@ -53,7 +53,7 @@ def decide(outlook: Outlook) -> tuple[Choice, str]:
     return best, f"about {comparison} {_DOING[second]}"
 
 
-def finish_times_s(outlook: Outlook) -> dict[Choice, float]:
+def finish_times_s(outlook: RecoveryEstimates) -> dict[Choice, float]:
     """Estimate how long the rest of the run takes with each choice."""
     if not all(value >= 0 for value in astuple(outlook)):
         raise ValueError(f"{outlook}: give times that are not negative")
@@ -66,7 +66,7 @@ def finish_times_s(outlook: Outlook) -> dict[Choice, float]:
     }
 
 
-def _time_after_shrinking(outlook: Outlook) -> float:
+def _time_after_shrinking(outlook: RecoveryEstimates) -> float:
     """Return the time to finish after shrinking, with or without the spare, whichever is shorter.
 
     The spare would be admitted at the first step boundary after its arrival.

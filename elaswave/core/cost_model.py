@@ -47,7 +47,7 @@ class CostReport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Suspicion:
+class SlowdownHistory:
     """A member's time relative to the others' in the last steps, and the median of that."""
 
     slowdown: float = 1.0
@@ -63,7 +63,7 @@ class AgreedCosts:
     step: int = 0
     history: str = ""  # digest of all reports
     paces: Mapping[Pass, tuple[float, ...]] = field(default_factory=dict)  # last seconds per work at ordinary speed
-    suspicions: Mapping[str, Suspicion] = field(default_factory=dict)
+    suspicions: Mapping[str, SlowdownHistory] = field(default_factory=dict)
     links: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # last seconds per work of messages to it
     costs: tuple[float, ...] | None = None  # of each layer in the last plan; None for the profile's
     slowdowns: Mapping[str, float] = field(default_factory=dict)  # by worker id, as in the last plan
@@ -108,10 +108,10 @@ def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], r
 
 def _update_suspicions(
     paces: Mapping[Pass, Sequence[float]],
-    before: Mapping[str, Suspicion],
+    before: Mapping[str, SlowdownHistory],
     rows: Sequence[tuple[str, Pass, float, float]],
     rules: SlownessRules,
-) -> dict[str, Suspicion]:
+) -> dict[str, SlowdownHistory]:
     """Return each member's new straggler status, from its measured times relative to the expected ones.
 
     `rows` are tuples of (worker id, pass, seconds, work), and `paces` has each pass's earlier seconds per unit of work.
@@ -133,11 +133,11 @@ def _update_suspicions(
     ratios = {worker: actual_s[worker] / expected_s[worker] for worker in actual_s}
     typical_ratio = median_low(ratios.values())
     for worker, ratio in ratios.items():
-        updated[worker] = _next_suspicion(updated.get(worker, Suspicion()), ratio / typical_ratio, rules)
+        updated[worker] = _next_suspicion(updated.get(worker, SlowdownHistory()), ratio / typical_ratio, rules)
     return updated
 
 
-def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
+def _slowness_divisor(suspicion: SlowdownHistory, rules: SlownessRules) -> float:
     """Return the divisor that scales a member's last times to ordinary speed.
 
     It reacts at once, so that slow times never enter the costs.
@@ -145,7 +145,7 @@ def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
     return suspicion.recent[-1] if suspicion.slow or suspicion.recent[-1] >= rules.slow else 1.0
 
 
-def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) -> Suspicion:
+def _next_suspicion(before: SlowdownHistory, slowdown: float, rules: SlownessRules) -> SlowdownHistory:
     """Return a member's straggler status after a further measurement of its `slowdown` relative to the others.
 
     It is marked or cleared as a straggler only after enough consecutive measurements agree.
@@ -154,10 +154,10 @@ def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) ->
     slow = before.slow
     if len(recent) == rules.steps:
         slow = min(recent) >= rules.slow or (slow and max(recent) >= rules.cleared)
-    return Suspicion(slowdown=median(recent), recent=recent, slow=slow)
+    return SlowdownHistory(slowdown=median(recent), recent=recent, slow=slow)
 
 
-def _faded(before: Suspicion) -> Suspicion:
+def _faded(before: SlowdownHistory) -> SlowdownHistory:
     """Return the status of a member that had no work, in which a straggler's slowdown has decayed a little.
 
     With its old times, a straggler's next work would be taken away at once.

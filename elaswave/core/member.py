@@ -23,11 +23,11 @@ from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics,
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.collective_backend import CollectiveBackend
 from elaswave.core.engine import Engine
-from elaswave.core.finish_line import FinishLine
+from elaswave.core.final_barrier import FinalBarrier
 from elaswave.core.folder_trial import FolderTrial
 from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
-from elaswave.core.ownership import Ownership
+from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
 from elaswave.core.views import WorkerViews
@@ -119,7 +119,7 @@ class Member:
         self.last_step = config.training.steps
         self.run_folder = current_run_folder()
         self.checkpoints = Checkpoints(config, self.run_folder, recorder)
-        self.ownership = Ownership(client, self.checkpoints.run)
+        self.ownership = CheckpointLeases(client, self.checkpoints.run)
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
         self.folder_trial = FolderTrial(self)
@@ -164,7 +164,7 @@ class Member:
         self.liveness = Liveness(config.elasticity, client)
         communicator.watcher = self.liveness
         communicator.is_interrupted_since = client.is_interrupted_since
-        self.finish_line = FinishLine(self)
+        self.finish_line = FinalBarrier(self)
         self.liveness.check_peers = self.finish_line.check_not_crossed
         client.on_view = self._on_view
         if membership is None and (control := client.fileno()) is not None:

@@ -41,7 +41,7 @@ def records_of_framework(folder: Path) -> Path:
     return folder.with_name(f".{folder.name}{RECORDS_FOLDER}")
 
 
-class Ownership:
+class CheckpointLeases:
     """One worker's part in holding the leases of the checkpoint folders, for one training."""
 
     def __init__(self, client: "Client", run: str) -> None:

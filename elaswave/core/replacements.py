@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from, lost_between
-from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.choice import Choice, RecoveryEstimates, decide
 from elaswave.core.collective_backend import gather_rows
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import Fenced
@@ -120,7 +120,7 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
     continuing = f"continuing with {counted(num_members, 'worker')}"
     if timings.arrival_s is None or timings.step_s is None:
         return Choice.SHRINK, continuing
-    outlook = Outlook(
+    outlook = RecoveryEstimates(
         steps_left=timings.steps_left,
         arrival_s=timings.arrival_s,
         step_full_s=timings.step_s,

@@ -46,7 +46,7 @@ class Request:
     old_workers: Sequence[str]  # the ids of those that end
     num_workers: int  # that are started
     needs_all: bool = False  # the script can't go on with fewer
-    review: Mapping[str, Any] = field(default_factory=dict)  # for `recheck.going_back`
+    review: Mapping[str, Any] = field(default_factory=dict)  # for `recheck.rollback`
 
     def has_all_workers(self, view: View) -> bool:
         """Return whether a view has as many restarted workers as were asked for; the old ones don't count."""

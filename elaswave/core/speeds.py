@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from elaswave.config import Config
 from elaswave.control.protocol.codec import from_json, to_json
-from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.choice import Choice, RecoveryEstimates, decide
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
 from elaswave.core.member import Member
@@ -27,7 +27,7 @@ def spares_report(member: Member, step: int) -> list[int]:
     return [member.client.ready_spares, *member.timings.row(step)]
 
 
-class Speeds:
+class StragglerDetector:
     """Measured costs of this worker, and those that all members agree on.
 
     `standby`: the timings of all members and the spares on their nodes, from this step's commit; None in most steps.
@@ -73,7 +73,7 @@ class Speeds:
 
         Collective; `rows` has each member's `version`.
         """
-        own_version = Speeds.version(self)  # without what a subclass adds
+        own_version = StragglerDetector.version(self)  # without what a subclass adds
         if all(list(row) == own_version for row in rows):
             return False
         # The latest step; on a tie, the lowest rank.
@@ -110,7 +110,7 @@ class Speeds:
         other_slowdowns = {worker: factor for worker, factor in straggler_factors.items() if worker != worker_id}
         unit_s = timings.step_s / now(straggler_factors)  # converts the results of `now` and `best` to seconds
         known_s = [seconds for seconds in (timings.admit_s, timings.shrink_s) if seconds is not None]
-        outlook = Outlook(
+        outlook = RecoveryEstimates(
             steps_left=timings.steps_left,
             arrival_s=0.0,
             step_full_s=best(other_slowdowns) * unit_s,

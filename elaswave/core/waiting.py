@@ -23,7 +23,7 @@ NOT_WAITING = -1.0  # in place of the seconds that a worker has waited
 POLL_S = 0.02
 
 
-class Review(NamedTuple):
+class WaitStatus(NamedTuple):
     """What all survivors know after one round of a wait.
 
     Attributes:
@@ -50,7 +50,7 @@ class ReplacementWait:
         self._member = member
         self._survivors = survivors
         # Called on all survivors after each round of the wait, so it may be collective.
-        self.on_review: Callable[[Review], None] = lambda _: None
+        self.on_review: Callable[[WaitStatus], None] = lambda _: None
         self._patience_s = patience_s
         self._since_s = None if patience_s is None else member.recorder.clock.monotonic()
         self._informs_user = False  # true on the survivor that has waited longest, as rank 0 may have just joined
@@ -67,7 +67,7 @@ class ReplacementWait:
         settings = self._member.config.elasticity
         return settings.wait_for_workers_s + settings.start_timeout_s
 
-    def review(self, reason: str, *, is_coming: bool = True) -> Review:
+    def review(self, reason: str, *, is_coming: bool = True) -> WaitStatus:
         """Agree with the other survivors on whether to keep waiting for replacement workers, and call `on_review`.
 
         Collective; raises PeerLost. `reason` says what the survivors need further workers for.
@@ -76,7 +76,7 @@ class ReplacementWait:
         self.on_review(review)
         return review
 
-    def review_between_steps(self, reason: str, *, is_coming: bool = True) -> Review:
+    def review_between_steps(self, reason: str, *, is_coming: bool = True) -> WaitStatus:
         """Agree on whether the wait goes on, ignoring requests to stop, as the step boundary lets workers leave.
 
         By default, `is_coming` assumes that a new node may join.
@@ -109,7 +109,7 @@ class ReplacementWait:
             raise PeerLost(view.epoch)
         self.end()
 
-    def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> Review:
+    def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> WaitStatus:
         """Decide with the other survivors whether waiting for replacement workers is in vain. Collective.
 
         The first call also tells the user that the job waits.
@@ -135,7 +135,7 @@ class ReplacementWait:
             self._since_s = now_s
             if self._informs_user:
                 self._emit(f"{reason}, so the job waits up to {duration(self.limit_s)} for replacements")
-        return Review(min(epochs), why_over, is_stopped=is_stopped)
+        return WaitStatus(min(epochs), why_over, is_stopped=is_stopped)
 
     def end(self) -> None:
         """Record that the wait for replacement workers has ended, and tell the user.

@@ -100,7 +100,7 @@ def _optimizer_only_parameters(named: Mapping[str, nn.Parameter]) -> list[nn.Par
     return [*compress(named.values(), map(str.startswith, named, repeat(LOOSE)))]
 
 
-class Kept:
+class KeptObjects:
     """The objects that a script keeps, in the order in which it names them."""
 
     takes_sharded = False

@@ -12,7 +12,7 @@ from support.cuda.course import CACHED_BYTES, KILL_AT, STEPS
 from support.cuda.jobs import MARKS, TIMEOUT_S, run_job
 from support.cuda.machine import HERE, Machine
 
-from elaswave.launch.restarts.agent.round_runner import AGAIN
+from elaswave.launch.restarts.agent.restart_coordinator import AGAIN
 
 pytestmark = MARKS
 SCRIPTS = {"loop": HERE / "own_loop_script.py", "pipeline": HERE / "pipeline_script.py"}

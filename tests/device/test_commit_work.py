@@ -18,7 +18,7 @@ from elaswave.engines.sharded.snapshots.flat_shards import local_shard_bytes
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot
 from elaswave.engines.sharded.snapshots.split_state import split_state
 from elaswave.job import loop_of
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 
 DEVICE = torch.device("pretend", 0)
 
@@ -56,7 +56,7 @@ def layers(count: int) -> nn.Module:
 def test_whole_weights_take_one_launch_for_each_dtype(monkeypatch: pytest.MonkeyPatch):
     counts = []
     for count in (2, 30):
-        kept = Kept()
+        kept = KeptObjects()
         kept.add(nn.Sequential(layers(count), layers(count).bfloat16()))
         counts.append(calls_of(kept.start_digest, monkeypatch))
     assert counts == [{"weigh": 2}] * 2

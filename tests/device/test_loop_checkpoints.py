@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.checkpoints import saver
 from elaswave.state import state_copies
 from elaswave.state.checkpoint import kept_file
@@ -62,7 +62,7 @@ def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypat
 def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(saver, "never_used_memory", lambda device: 1 << 36)
     own = {"training_index": 0, "checkpoints": SimpleNamespace(set_training=lambda number: None)}
-    kept, job = Kept(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
+    kept, job = KeptObjects(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
     kept.add(nn.Linear(1 << 10, 1 << 10, bias=False).to("pretend"))
     copy_of = saver.StateSaver(job, kept, dict)._copier()
     (weight,) = (one.detach() for one in kept.parameters())

@@ -31,7 +31,7 @@ from elaswave.communicator import guard
 from elaswave.communicator.torch_group import BLOCK_ELEMENTS, TorchGroup, resolve, why_slow
 from elaswave.config import Collectives, Numerics
 from elaswave.job import Job
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.state.numerics.sums import Sums
 
@@ -373,7 +373,7 @@ def test_equal_parts_go_to_nccl_as_they_are(group: TorchGroup):
 
 
 def test_weights_of_16_bits_are_weighed_without_a_copy_of_all():
-    kept, model = Kept(), nn.Sequential(*(nn.Linear(256, 256) for _ in range(64))).bfloat16()
+    kept, model = KeptObjects(), nn.Sequential(*(nn.Linear(256, 256) for _ in range(64))).bfloat16()
     kept.add(model)
     on_host = kept.digest()
     model.to(DEVICE)

@@ -9,7 +9,7 @@ from support.training import MiniJob, Starter, fault
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.faults.fault import MISSING_POINTS, POINTS
-from elaswave.launch.restarts.agent.round_runner import AGAIN
+from elaswave.launch.restarts.agent.restart_coordinator import AGAIN
 
 ACCELERATE = """
 import torch

@@ -11,7 +11,7 @@ from support.ranks import Rank, start, worker_id
 from elaswave.communicator import tree
 from elaswave.communicator.link import FrameKind, Link
 from elaswave.core.interim import InterimMembership
-from elaswave.script.loop.membership.meeting import PASSED_TAG, Meetings
+from elaswave.script.loop.membership.post_training_collectives import PASSED_TAG, PostTrainingCollectives
 
 SIZE = tree.FULL_MESH_MAX + 4
 INNER = next(rank for rank in range(1, SIZE) if tree.position_of(rank, SIZE).children)
@@ -33,7 +33,7 @@ class Client:
         return SimpleNamespace(worker_ids=lambda: members)
 
 
-def meetings_of(me: Rank) -> Meetings:
+def meetings_of(me: Rank) -> PostTrainingCollectives:
     unused = dict.fromkeys(["views", "offer", "last_recovery", "engine_state"])
     successors = tuple(map(worker_id, [0, *range(me.size)]))
     membership = InterimMembership(
@@ -44,7 +44,7 @@ def meetings_of(me: Rank) -> Meetings:
         successors=successors,
         **unused,
     )
-    return Meetings(membership, meanwhile=lambda: None)
+    return PostTrainingCollectives(membership, meanwhile=lambda: None)
 
 
 def meet(meetings, folder):

@@ -6,9 +6,9 @@ import pytest
 from support.combinations import slow
 from support.launch_job import ToyJob
 
-from elaswave.launch.agent.probation import suspicious_failure
+from elaswave.launch.agent.early_failures import suspicious_failure
 from elaswave.launch.bootstrap import EXIT_FENCED
-from elaswave.launch.restarts.agent.round_runner import AGAIN, NOT_AGAIN
+from elaswave.launch.restarts.agent.restart_coordinator import AGAIN, NOT_AGAIN
 from elaswave.launch.worker.exit_report import ExitReport
 
 SCRIPT = """

@@ -4,7 +4,7 @@ import pytest
 from support.combinations import slow
 from support.launch_job import ToyJob
 
-from elaswave.launch.restarts.agent.round_runner import AGAIN
+from elaswave.launch.restarts.agent.restart_coordinator import AGAIN
 
 SCRIPT = """
 import os, sys, torch

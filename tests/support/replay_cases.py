@@ -282,14 +282,14 @@ def replayed_steps(run_folder: Path) -> list[int]:
 
 def inspect_regularly(every: int = INSPECTED_EVERY) -> None:
     """By steps, and not by the clock."""
-    from elaswave.script.replay.inspection import Inspector
+    from elaswave.script.replay.inspection import SkippableStepFinder
 
     def is_due(self):
         step, last_step = self._loop.member.step, getattr(self._last, "step", None)
         reasons = last_step is None, step % every == 0, step + 1 == self._loop.data.epochs.last_step
         return all([self._can_inspect, last_step != step, any(reasons)])  # without branches, which would be new code
 
-    Inspector.is_due = is_due
+    SkippableStepFinder.is_due = is_due
 
 
 def main(folder: Path, names: list[str]) -> None:

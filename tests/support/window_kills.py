@@ -17,7 +17,7 @@ from elaswave.engines.sharded.snapshots import async_copy
 from elaswave.engines.sharded.snapshots.overlap import SnapshotOverlap
 from elaswave.script.loop.membership.admission import Admission
 from elaswave.script.loop.membership.workers import ActiveWorkers
-from elaswave.script.replay.inspection import Inspector
+from elaswave.script.replay.inspection import SkippableStepFinder
 
 if os.environ.get("GLOO_FOR_NCCL"):
     import support.gloo_for_nccl
@@ -95,7 +95,7 @@ def hold_back(owner, method, answer):
 
 
 if "BY_CLOCK" not in os.environ:
-    hold_back(Inspector, "is_due", answer=False)
+    hold_back(SkippableStepFinder, "is_due", answer=False)
     hold_back(Admission, "are_all_ready", answer=False)
     hold_back(WorkerViews, "at_boundary", answer=None)
 async_copy.CHUNK_BYTES_MIN = int(os.environ.get("CHUNK_BYTES", "256"))

@@ -55,7 +55,7 @@ class Divergence(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Testimony:
+class RecomputeReport:
     """What one worker has found for the batch of an inquiry.
 
     Attributes:
@@ -82,7 +82,7 @@ class Testimony:
         """Whether this worker got the same gradients each time that it repeated the batch."""
         return len(set(self.repeated)) == 1
 
-    def agrees_with(self, other: "Testimony") -> bool:
+    def agrees_with(self, other: "RecomputeReport") -> bool:
         """Return whether all of this worker's digests of the batch equal the first one that `other` has repeated."""
         return {*self.earlier, *self.repeated} == {other.repeated[0]}
 
@@ -124,7 +124,7 @@ def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[
     return merged
 
 
-def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
+def reference_of(testimonies: Sequence[RecomputeReport]) -> RecomputeReport:
     """Return the worker's results (a testimony) that serve as the reference for a batch with mismatching gradients.
 
     They are those of the oldest worker among those that reproducibly get the most common result.
@@ -134,7 +134,7 @@ def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
     return min(steady, key=lambda testimony: (-votes[testimony.repeated[0]], testimony.seniority))
 
 
-def speaker_of(team: Sequence[Testimony]) -> Testimony:
+def speaker_of(team: Sequence[RecomputeReport]) -> RecomputeReport:
     """Return the testimony that stands for a team of workers that have computed a batch together.
 
     It is that of a worker with a faulty operation, or else the first.
@@ -142,7 +142,7 @@ def speaker_of(team: Sequence[Testimony]) -> Testimony:
     return next((testimony for testimony in team if testimony.divergence is Divergence.RESULT), team[0])
 
 
-def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> Verdict:
+def with_teammates(verdict: Verdict, teams: Collection[Sequence[RecomputeReport]]) -> Verdict:
     """Add a suspect's teammates to the verdict if no recorded operation tells which of them is at fault.
 
     A team is the workers that compute one batch together. Users must then test them all.
@@ -156,7 +156,7 @@ def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> 
     return Verdict(verdict.cause, tuple(suspects))
 
 
-def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
+def judge(testimonies: Sequence[RecomputeReport], strikes: Strikes) -> Verdict | None:
     """Diagnose why workers got different gradients for one batch; return the cause and the suspected workers.
 
     The result is None if all agree now, as the deviating worker has failed since.
@@ -188,7 +188,7 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
     return verdict
 
 
-def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony]) -> Verdict:
+def _judge_scripts(testimonies: Sequence[RecomputeReport], dissenters: Sequence[RecomputeReport]) -> Verdict:
     """Return the verdict for workers whose scripts ran different operations: new workers, or the script itself.
 
     `testimonies` are all workers' results for one batch, and `dissenters` those that differ from the majority.
@@ -204,7 +204,9 @@ def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testim
     return Verdict(Cause.NEW_WORKER, _ids(stale)) if is_new else Verdict(Cause.SCRIPT, _ids(dissenters))
 
 
-def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony], strikes: Strikes) -> Verdict:
+def _judge_processors(
+    testimonies: Sequence[RecomputeReport], dissenters: Sequence[RecomputeReport], strikes: Strikes
+) -> Verdict:
     """Return the verdict for workers on which some operation has given other results for the same arguments.
 
     `testimonies` are all workers' results, and `dissenters` those that differ from the majority. `strikes` lists each
@@ -289,5 +291,5 @@ def wrong_shares(parts: Sequence[Sequence[int]], totals: Sequence[int]) -> list[
     return [worker for worker, total in enumerate(totals) if total != expected[worker]]
 
 
-def _ids(testimonies: Sequence[Testimony]) -> tuple[str, ...]:
+def _ids(testimonies: Sequence[RecomputeReport]) -> tuple[str, ...]:
     return tuple(testimony.worker_id for testimony in testimonies)

@@ -22,7 +22,7 @@ from elaswave.core.denormals import choose_denormals, denormals_of, mark_denorma
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
 from elaswave.core.profile import SINGLE_LAYER
-from elaswave.core.speeds import Speeds
+from elaswave.core.speeds import StragglerDetector
 from elaswave.core.step import exchange_reports, finish_step, record_commit
 from elaswave.engines.deepspeed import checkpoints, engine
 from elaswave.engines.deepspeed.settings import Batch, batch_of, settings_for_ranks
@@ -33,7 +33,7 @@ from elaswave.run.events import Phase, StepPart
 from elaswave.state.zero.snapshot_ring import with_owners
 
 
-class EngineSpeeds(Speeds):
+class EngineSpeeds(StragglerDetector):
     """The workers' measured speeds; a DeepSpeed engine counts as a model of one layer."""
 
     def __init__(self, config: Config) -> None:

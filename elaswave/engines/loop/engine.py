@@ -12,7 +12,7 @@ from elaswave.core.member import Member
 from elaswave.engines.loop.holders import OptimizerStateHolders
 from elaswave.engines.loop.memory import check_fit
 from elaswave.engines.loop.weight_digests import WeightDigests
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.checkpoints.saver import StateSaver
 from elaswave.script.loop.checkpoints.state import load_state, state_of
 from elaswave.script.loop.engine import LoopEngine
@@ -37,7 +37,7 @@ class ReplicatedEngine(LoopEngine):
 
     def __init__(self, member: Member) -> None:
         """Give the training loop its batch assignment, gradient accumulation and checkpoint writer."""
-        super().__init__(member, Kept())
+        super().__init__(member, KeptObjects())
         loop = self.loop
         loop.assignment = BatchAssignment(loop.workers, loop.ranks)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)

@@ -76,8 +76,8 @@ class WeightDigests:
     def start(self, weights: Weights, step: int, *, reads_all: bool) -> Digests:
         """Start to digest the weights after a step, so that workers can compare them; return the `Digests`.
 
-        Their `total` is that of `Kept.digest`. Of large frozen weights only one slice is read, unless `reads_all` is
-        set or they may have changed.
+        Their `total` is that of `KeptObjects.digest`. Of large frozen weights only one slice is read, unless
+        `reads_all` is set or they may have changed.
         """
         frozen = self._frozen_among(weights)
         versions = _versions_of(frozen)

@@ -17,7 +17,7 @@ from elaswave.core.cost_model import (
 )
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
-from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
+from elaswave.core.speeds import SPARES_WORDS, StragglerDetector, spares_report
 from elaswave.engines.pipeline.dvfs.governor import Governor
 from elaswave.engines.pipeline.execution.layer_timer import LAYER_WORDS
 from elaswave.engines.pipeline.execution.stage import Stage
@@ -30,7 +30,7 @@ from elaswave.run.event_fields import Costs, Slow
 WORTHWHILE_TIME_SHARE = 0.97  # a new plan without a fault must make steps shorter than this share of their present time
 
 
-class OnlinePlanner(Speeds):
+class OnlinePlanner(StragglerDetector):
     """Makes this worker's plans from the measured costs that all members agree on, and reports its own times."""
 
     def __init__(self, config: Config, governor: Governor) -> None:

@@ -18,10 +18,10 @@ from elaswave.communicator.group import Group
 from elaswave.config import SnapshotMode
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.member import Member
+from elaswave.core.recheck.checker import CorruptionChecker, CorruptionResponse, RecomputedBatch
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
-from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, outvoted_owner
 from elaswave.engines.pipeline.planner.plan import Task
@@ -38,7 +38,7 @@ NEWCOMER = -1  # in place of the version of the rulings, in a worker that has no
 
 
 class AllMembers:
-    """All members of the job, in the form in which the `Referee` needs its workers."""
+    """All members of the job, in the form in which the `CorruptionChecker` needs its workers."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -68,7 +68,7 @@ class PipelineRechecks:
         self._engine = engine
         self._member = engine.member
         self._members = AllMembers(engine.member)
-        self.referee = Referee(engine.member)
+        self.referee = CorruptionChecker(engine.member)
         self.num_compared = 0
         self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
         self.rulings_reports: Sequence[Any] = ()
@@ -130,8 +130,8 @@ class PipelineRechecks:
     def before_step(self) -> None:
         """Run the checks for silent data corruption that are due, and decide whether to check the step's reduction.
 
-        The gradient sums are left empty. Raises as `Referee.enforce` does. `referee.share` is the fraction of the work
-        that is checked.
+        The gradient sums are left empty. Raises as `CorruptionChecker.enforce` does. `referee.share` is the fraction of
+        the work that is checked.
         """
         digest = self._last_digest
         self._last_digest = None
@@ -142,14 +142,14 @@ class PipelineRechecks:
         is_shared = any(len(bucket.members) > 1 for bucket in self._engine.plan.buckets)
         self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
 
-    def _enforce(self, ruling: Ruling | None) -> None:
-        """Act on a wrong result as the referee has decided, if it has. Collective; raises as `Referee.enforce` does."""
+    def _enforce(self, ruling: CorruptionResponse | None) -> None:
+        """Act on a wrong result as decided, if there is one. Collective; raises as `CorruptionChecker.enforce` does."""
         if ruling is not None:
             self._member.world().barrier()
             self._version += 1
             self.referee.enforce(self._members, ruling)
 
-    def _check_batch(self) -> Ruling | None:
+    def _check_batch(self) -> CorruptionResponse | None:
         """Detect faulty hardware by letting several pipelines compute one micro-batch, in randomly drawn steps.
 
         Returns the referee's ruling if their gradients differ, and otherwise None.
@@ -192,7 +192,7 @@ class PipelineRechecks:
         if (team := self._own_team(tasks)) is not None:
             earlier = [digests[team] for digests in earlier_rounds]
             *repeated, logged = (digests[team] for digests in rounds)
-            evidence = Evidence(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
+            evidence = RecomputedBatch(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
         is_shared = team is not None and len(tasks[team].segments) > 1
         return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, may_have_other_causes=is_shared)
 
@@ -267,7 +267,7 @@ class PipelineRechecks:
     def rejects_sums(self, audit: SumAudit | None) -> bool:
         """Compare the workers' checksums of a gradient reduction, and return whether it was wrong and must be redone.
 
-        Without an `audit` nothing is checked. Raises as `Referee.enforce` does.
+        Without an `audit` nothing is checked. Raises as `CorruptionChecker.enforce` does.
         """
         if audit is None:
             return False
@@ -283,7 +283,7 @@ class PipelineRechecks:
         """Find out whether a shard's owner has stepped its optimizer wrongly, as snapshots differ from its digest.
 
         The holders of the snapshots have repeated that step. If they outvote the owner, the recovery takes their state
-        for the right one. Raises as `Referee.enforce` does.
+        for the right one. Raises as `CorruptionChecker.enforce` does.
         """
         member = self._member
         snapshot = member.config.snapshot

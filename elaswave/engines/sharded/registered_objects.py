@@ -23,13 +23,13 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers.local_steps import LocalShardSteps
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, Piece, shape_and_dtype_of, whole_piece
 from elaswave.state.placeholders import ShardedTensorInfo, is_sharded
 
 
-class RegisteredObjects(Kept):
+class RegisteredObjects(KeptObjects):
     """The registered objects of a sharded job, with their FSDP2 `units`, and this worker's `rank` in the `grid`."""
 
     takes_sharded = True

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.callers import is_framework, is_of_group, relays_barrier
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
@@ -110,7 +110,7 @@ class Barriers:
             return True
         self._role.end_main_tasks()
         is_before = self._world.loop is None and self._world.interim_membership is None
-        if is_before and hidden_variables and self._world.place is Place.OUTSIDE and not main_tasks.is_alone:
+        if is_before and hidden_variables and self._world.place is ScriptRegion.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)
             return True
         return self._meets_real_ranks()
@@ -135,7 +135,7 @@ class Barriers:
         """Run a barrier within a training batch, if each rank has its own worker; return whether it has run."""
         world = self._world
         loop = world.loop
-        if loop is None or world.place is not Place.BATCH or world.imitated is not None or main_tasks.is_alone:
+        if loop is None or world.place is not ScriptRegion.BATCH or world.imitated is not None or main_tasks.is_alone:
             return False
         if loop.ranks.are_several:  # their barriers are recorded, for a replacement
             return False
@@ -163,7 +163,12 @@ class Barriers:
         Such a barrier also waits for a replacement that finishes a failed worker's work.
         """
         loop = self._world.loop
-        if loop is None or not loop.ranks.are_several or self._world.place is not Place.OUTSIDE or main_tasks.is_alone:
+        if (
+            loop is None
+            or not loop.ranks.are_several
+            or self._world.place is not ScriptRegion.OUTSIDE
+            or main_tasks.is_alone
+        ):
             return False
         self._world.collectives.exchange_outside("barrier", self._world.rank, None, None)
         return True

@@ -10,7 +10,7 @@ from torch import nn
 from elaswave.core.folder_trial import TrialFolder
 from elaswave.errors import ElasWaveError
 from elaswave.job import Job, loop_of
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import KeptObjects, is_sharded
 from elaswave.script.legacy.corrections import BY_RANK_KEY
 from elaswave.script.legacy.older_runs import planned_steps
 from elaswave.script.loop.checkpoints.position import Position, go_on, position_for_framework
@@ -71,7 +71,7 @@ def planned_steps_of_run(job: Job, models: Sequence[nn.Module]) -> int | None:
     weights = (weight for model in models for weight in model.parameters())
     if run_folder is None or any(is_sharded(weight) or weight.is_meta for weight in weights):
         return None
-    kept = Kept()
+    kept = KeptObjects()
     kept.modules.extend(dict.fromkeys(models))
     return planned_steps(run_folder, kept.start_digest().total)
 

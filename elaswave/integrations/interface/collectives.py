@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_map
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework, is_relay
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import arrival, successor
@@ -102,7 +102,7 @@ class Collectives:
         outside of batches. In the last case, the value of a failed rank is substituted, with a warning.
         """
         place = self._world.place
-        if place is Place.ALONE:
+        if place is ScriptRegion.ALONE:
             if not (self.has_gathered or self._world.is_shown_alone):
                 self.has_gathered = True
                 self._meet_in_early_loop()
@@ -111,7 +111,7 @@ class Collectives:
             return self._world.imitated.gather(name, value)
         caller = calling_frame()
         call = describe_call(name, caller)
-        if place is Place.BATCH:
+        if place is ScriptRegion.BATCH:
             return self.gather_in_batch(call, value, combine, is_of_script=caller is None or not is_framework(caller))
         rank = self._world.rank
         combine = None if self.has_all_batches or self.follows_imitation else combine
@@ -179,8 +179,8 @@ class Collectives:
         """Check that a collective's result with a missing rank doesn't affect control flow, as by an early stop.
 
         With `is_true`, no rank is missing, and it is only recorded whether the ranks' `values` differ. Otherwise a
-        substitute was used, and this may warn or raise NotElastic; see `Steering`. `call` names the collective and its
-        line.
+        substitute was used, and this may warn or raise NotElastic; see `MissingRankGuard`. `call` names the collective
+        and its line.
         """
         loop = self._world.loop
         caller = calling_frame()

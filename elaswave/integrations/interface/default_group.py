@@ -27,7 +27,7 @@ from elaswave.base.patches import Patch
 from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.peer_objects import PeerUnpickler
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
@@ -138,7 +138,7 @@ class DefaultGroup:
         if asking_parallelism() or self._world.is_in_child:
             return stored
         is_of_framework = isinstance(stored, ElasticProcessGroup) and self._has_framework()
-        if stored is not None and (not is_of_framework or self._world.place is Place.ALONE):
+        if stored is not None and (not is_of_framework or self._world.place is ScriptRegion.ALONE):
             return stored
         group = self._of_ranks
         assert group is not None
@@ -211,7 +211,7 @@ class DefaultGroup:
 def _has_other_ranks(world: World) -> bool:
     """Return whether other ranks have values that this worker lacks."""
     place = world.place
-    return place is Place.BATCH or (place is Place.OUTSIDE and not world.collectives.has_all_batches)
+    return place is ScriptRegion.BATCH or (place is ScriptRegion.OUTSIDE and not world.collectives.has_all_batches)
 
 
 def _asking_group(plain: Callable[[Any], int]) -> Callable[..., int]:

@@ -15,7 +15,7 @@ an unsharded training run of Accelerate.
 
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.callers import describe_call, is_relay
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker import arrival, successor
@@ -54,7 +54,7 @@ def rank_for_loop(world: World, evaluations: ScriptEvaluations, name: str) -> in
     """
     if divides_early_work(world):
         return evaluations.begin_early_share(waits=False)
-    if world.place is Place.OUTSIDE and _is_part_repeated(world):
+    if world.place is ScriptRegion.OUTSIDE and _is_part_repeated(world):
         _note_divided_work(world)
         _note_divided_loop(world)
         return world.rank
@@ -70,7 +70,7 @@ def divides_loop(world: World) -> bool:
 
     It does if every rank has a worker that reaches this line. A worker that replays does as the others have done.
     """
-    if world.place is not Place.OUTSIDE:
+    if world.place is not ScriptRegion.OUTSIDE:
         return False
     if (loop := world.loop) is not None:
         if loop.ranks.are_several:
@@ -122,10 +122,10 @@ def _is_part_repeated(world: World) -> bool:
     answer also marks the start of an evaluation.
     """
     loop = world.loop
-    if world.place is Place.BATCH:
+    if world.place is ScriptRegion.BATCH:
         is_in_work = loop is None or world.imitated is not None or not loop.collectives.is_between_batches
         return is_in_work or world.has_real_ranks
-    if loop is None or not loop.ranks.are_several or world.place is not Place.OUTSIDE:
+    if loop is None or not loop.ranks.are_several or world.place is not ScriptRegion.OUTSIDE:
         return False
     loop.ranks.begin_evaluation()
     return True
@@ -133,7 +133,7 @@ def _is_part_repeated(world: World) -> bool:
 
 def _meet_and_check_ranks(world: World, name: str) -> bool:
     """Run a barrier at the call `name`, and return whether each rank has exactly one worker."""
-    if world.place is Place.BATCH:
+    if world.place is ScriptRegion.BATCH:
         return world.barriers.meet_in_batch()
     if not world.is_with_others:
         return False

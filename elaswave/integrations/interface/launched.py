@@ -55,7 +55,7 @@ from elaswave.launch.write_sandbox.entry import sandbox_if_successor, wait_for_f
 from elaswave.run.run_folder import current_run_folder, has_begun
 from elaswave.script.loop.checks.hints import Hints
 from elaswave.script.loop.steps.shared_batches import has_process_group
-from elaswave.script.replay.numbers import call_site_of
+from elaswave.script.replay.scalar_reads import call_site_of
 
 ACCELERATE_ROLES = Patch(
     name="accelerate-roles",

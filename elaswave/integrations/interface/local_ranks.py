@@ -1,6 +1,6 @@
 """The ranks within a node, as a script sees them. Each node has one local main process."""
 
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker import arrival, successor
@@ -22,7 +22,7 @@ class LocalRanks:
 
     def claim_local_rank(self) -> int:
         """Return the local rank. On each node, 0 is the main worker, or else the node's first worker."""
-        if self._world.place is not Place.OUTSIDE:
+        if self._world.place is not ScriptRegion.OUTSIDE:
             return self._world.rank % self.node_size
         is_main = self._role.claim_main_task() if successor.is_script_asking() else self._role.is_main()
         return 0 if is_main or self.leads_other_node else self._world.rank_outside(is_main=False) % self.node_size or 1

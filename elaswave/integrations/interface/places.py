@@ -16,7 +16,7 @@ class ImitatedRank(NamedTuple):
     is_loading: bool = False
 
 
-class Place(Enum):
+class ScriptRegion(Enum):
     """The kinds of place that a script can be at: code that sees a single process, a batch, or outside of batches."""
 
     ALONE = auto()

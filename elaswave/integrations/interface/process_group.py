@@ -39,7 +39,7 @@ from torch.utils._pytree import tree_structure
 from elaswave.base.patches import Patch
 from elaswave.communicator.process_group import Tensors, completed_work
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import SLICE_ELEMENTS, in_slices, reduced, reduction_of
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
@@ -150,7 +150,7 @@ def run_collective(world: World, call: FrameworkCall, collective: Callable[[Any]
     In two cases the framework's buffers don't fit, and its code is bypassed. A worker that has seen all batches of an
     evaluation gets only its own value. Parts of different sizes are concatenated, if the call `takes_uneven_parts`.
     """
-    if world.place is Place.ALONE:
+    if world.place is ScriptRegion.ALONE:
         return world.collectives.gather(call.name, value)[0]
     try:
         with calling(call), world.barriers.skipped():  # the collective itself waits
@@ -274,7 +274,7 @@ class RankGroup(_AnyGroup):
         values_by_rank = self._world.collectives.gather(f"{name}(group)", [ranks, value])
         if len(values_by_rank) < self._world.job_size:
             raise NotElastic("a collective", name, *AFTER_EVALUATION)
-        if self._world.place is Place.BATCH and self._world.rank not in ranks:
+        if self._world.place is ScriptRegion.BATCH and self._world.rank not in ranks:
             raise NotElastic("a collective", name, *OF_OTHER_RANK)
         if not all(type(values_by_rank[rank]) is list and values_by_rank[rank][0] == ranks for rank in ranks):
             raise NotElastic("a collective", name, *NOT_TOGETHER)
@@ -291,7 +291,7 @@ class RankGroup(_AnyGroup):
 
         Subgroups may have tensors of different sizes. Outside of batches, all slices are one exchange of the journal.
         """
-        return tensor.numel() > SLICE_ELEMENTS and self._ranks is None and self._world.place is Place.BATCH
+        return tensor.numel() > SLICE_ELEMENTS and self._ranks is None and self._world.place is ScriptRegion.BATCH
 
     def _in_slices(self, operation: str, tensor: torch.Tensor, combine: Combine) -> torch.Tensor:
         """Combine the tensors of all ranks slice by slice, so that the memory doesn't grow with their number."""
@@ -424,7 +424,7 @@ class RankGroup(_AnyGroup):
 
     def monitored_barrier(self, *_: Any, **__: Any) -> None:
         """Run a plain barrier outside of batches; elsewhere, gather a dummy value from all ranks."""
-        if self._world.place is Place.OUTSIDE:
+        if self._world.place is ScriptRegion.OUTSIDE:
             self.barrier()
         else:
             self._of_all("monitored_barrier", None)

@@ -14,7 +14,7 @@ from elaswave.base.topology import View
 from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded
 from elaswave.integrations.interface.callers import calling_frame, describe_call
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.role import Role
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
@@ -34,7 +34,7 @@ def claim_last_task(world: "World", role: Role) -> bool:
     rank fails.
     """
     place = world.place
-    if place is Place.ALONE or (place is Place.OUTSIDE and not world.is_complete):
+    if place is ScriptRegion.ALONE or (place is ScriptRegion.OUTSIDE and not world.is_complete):
         return role.claim_main_task()
     is_last = world.claim_rank() == world.job_size - 1
     if not world.is_with_others:

@@ -31,7 +31,7 @@ from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.integrations.interface import exchange, model_parallel, rank_tasks
 from elaswave.integrations.interface.barriers import Barriers
 from elaswave.integrations.interface.collectives import Collectives
-from elaswave.integrations.interface.places import ImitatedRank, Place
+from elaswave.integrations.interface.places import ImitatedRank, ScriptRegion
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.subgroups import Subgroups
 from elaswave.job import Job, loop_of
@@ -147,14 +147,14 @@ class World:
     def is_with_others(self) -> bool:
         """Whether all workers come to this place: in the main thread, outside of batches, and not acting alone."""
         is_main_thread = threading.current_thread() is threading.main_thread()
-        return is_main_thread and not main_tasks.is_alone and self.place is Place.OUTSIDE
+        return is_main_thread and not main_tasks.is_alone and self.place is ScriptRegion.OUTSIDE
 
     @property
     def is_in_real_batch(self) -> bool:
         """Whether this is a training's batch, and every rank has a worker that comes to the same place."""
         loop = self.loop
         is_real = loop is not None and loop.ranks.are_several and not loop.script.will_put_back
-        return is_real and self.place is Place.BATCH and not (main_tasks.is_alone or self.is_loading)
+        return is_real and self.place is ScriptRegion.BATCH and not (main_tasks.is_alone or self.is_loading)
 
     @property
     def has_real_ranks(self) -> bool:
@@ -170,20 +170,22 @@ class World:
         return not is_worker() if hidden_variables else os.getpid() != self._pid
 
     @property
-    def place(self) -> Place:
+    def place(self) -> ScriptRegion:
         """Where the script is, which decides its rank and how its collectives run.
 
         `ALONE` is code that sees a world size of 1, `BATCH` is the computation of a batch, and `OUTSIDE` is the rest.
         """
         if self.is_shown_alone or self.is_in_child or self.job_size == 1:
-            return Place.ALONE
+            return ScriptRegion.ALONE
         if self.imitated is not None:
-            return Place.BATCH
+            return ScriptRegion.BATCH
         loop = self.loop
         if self.open_evaluations or (loop is not None and loop.status.is_computing and loop.status.open_batch is None):
-            return Place.ALONE  # in the second case a batch is being loaded, which must be the same on every worker
+            return (
+                ScriptRegion.ALONE
+            )  # in the second case a batch is being loaded, which must be the same on every worker
         is_in_batch = loop is not None and (loop.status.open_batch is not None or loop.script.will_put_back)
-        return Place.BATCH if is_in_batch else Place.OUTSIDE
+        return ScriptRegion.BATCH if is_in_batch else ScriptRegion.OUTSIDE
 
     # -- size and rank -----------------------------------------------------------------------------------------
 
@@ -193,7 +195,7 @@ class World:
 
     @property
     def size(self) -> int:
-        return 1 if self.place is Place.ALONE else self.job_size
+        return 1 if self.place is ScriptRegion.ALONE else self.job_size
 
     def claim_rank(self) -> int:
         """Return the rank for a caller that may save on rank 0.
@@ -201,7 +203,7 @@ class World:
         If the script asks outside of batches, rank 0 is the main worker, and its successor if it fails. So other
         workers may wait here; see `Role.claim_main_task`.
         """
-        if self.place is not Place.OUTSIDE or not successor.is_script_asking():
+        if self.place is not ScriptRegion.OUTSIDE or not successor.is_script_asking():
             return self.rank
         self.collectives.knows_rank = True
         self.collectives.has_all_batches = False
@@ -218,15 +220,15 @@ class World:
         failure may not be this worker's own.
         """
         place = self.place
-        if place is Place.OUTSIDE:
+        if place is ScriptRegion.OUTSIDE:
             return self.rank_outside(is_main=self._role.is_main())
-        if place is Place.BATCH and self.imitated is not None:
+        if place is ScriptRegion.BATCH and self.imitated is not None:
             return self.imitated.rank
         loop = self.loop
-        is_real = place is Place.BATCH and loop is not None and loop.ranks.are_several
+        is_real = place is ScriptRegion.BATCH and loop is not None and loop.ranks.are_several
         if loop is not None and is_real and (loop.ranks.whole or loop.assignment.is_own):
             return loop.ranks.own
-        if place is Place.ALONE or loop is None:
+        if place is ScriptRegion.ALONE or loop is None:
             return 0
         return model_parallel.rank_for(loop, (loop.status.open_batch or 0) % (self.size // loop.assignment.partners))
 
@@ -271,7 +273,7 @@ class World:
     @property
     def has_all_ranks(self) -> bool:
         """Whether this is a place outside of batches to which a worker comes for every rank."""
-        return self.place is Place.OUTSIDE and self.is_complete
+        return self.place is ScriptRegion.OUTSIDE and self.is_complete
 
     @property
     def is_complete(self) -> bool:

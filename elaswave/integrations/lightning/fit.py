@@ -28,7 +28,7 @@ from elaswave.integrations.lightning.logs import DirectRows, StepLog, logged_nam
 from elaswave.integrations.lightning.monitors import steering_metrics
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
 from elaswave.integrations.lightning.refusals import refuse_synchronized_statistics
-from elaswave.integrations.lightning.slots import Slots
+from elaswave.integrations.lightning.slots import AccumulationSlots
 from elaswave.integrations.lightning.step_ends import keep_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
@@ -214,7 +214,7 @@ class Fit:
         step_log = StepLog(module, strategy.workers, partial(framework_loop.note_metric_object, job))
         framework_loop.follow_monitors(job, steering_metrics(trainer))
         module.log = in_place_of(module, "log", step_log.log)
-        strategy.slots = Slots(trainer, strategy.runtime, strategy.workers, step_log, rows)
+        strategy.slots = AccumulationSlots(trainer, strategy.runtime, strategy.workers, step_log, rows)
         progress.rewind = strategy.slots.rewind
         strategy.slots.install(self._until_teardown)
         keep_steps_whole(trainer, self._until_teardown)

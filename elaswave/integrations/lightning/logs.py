@@ -21,7 +21,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from elaswave.integrations.interface import framework_loop, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.reductions import reduction_of
-from elaswave.integrations.interface.world import Place
+from elaswave.integrations.interface.world import ScriptRegion
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
 from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker import arrival
@@ -281,7 +281,7 @@ class StepLog:
                 self._extremes[name] = float(value)
                 self._step.collect(self._extremes)
             return
-        if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
+        if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not ScriptRegion.ALONE:
             value = world.collectives.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
         type(module).log(module, name, value, **options)
 

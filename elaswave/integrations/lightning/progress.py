@@ -41,7 +41,8 @@ class Progress:
     Attributes:
         is_running: whether the Trainer has asked for a step. Before that, it has no state to share.
         before_loading: called before a state is loaded.
-        rewind: `Slots.rewind`. The state may be saved after the Trainer's teardown, if an error has ended its `fit`.
+        rewind: `AccumulationSlots.rewind`. The state may be saved after the Trainer's teardown, if an error has ended
+            its `fit`.
     """
 
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:

@@ -52,7 +52,7 @@ STOPS_LATER = "should_stop is set between two accumulated batches. The step is f
 SKIPS_BATCHES = ("has returned -1, but the other workers need this one's batches", "use limit_train_batches")
 
 
-class Slots:
+class AccumulationSlots:
     """Supplies the batches and closures of a Trainer's loop, for a run with `ranks` ranks.
 
     Attributes:

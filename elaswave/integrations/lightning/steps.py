@@ -30,7 +30,7 @@ class _EpochIterator(chain):
 
 
 class StepLoader:
-    """The training loader that a Trainer sees: a batch for each of a step's `Slots`, epoch by epoch."""
+    """The training loader that a Trainer sees: a batch for each of a step's `AccumulationSlots`, epoch by epoch."""
 
     def __init__(self, strategy: "TrainerStrategy", given: Any) -> None:
         """Choose the loader that the job reads, given the script's training loader, and work out an epoch's length."""

@@ -85,7 +85,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         super().__init__(**more)
         self.job: Any = job
         self.__owns_job = False
-        self.slots: Any = None  # the `Slots` of the Trainer that fits
+        self.slots: Any = None  # the `AccumulationSlots` of the Trainer that fits
         self.workers = launched.initial_workers()
         self.step_size = step_size.StepSize(1, launched.world)
         self.loader_hook: LoaderHook | None = None  # if the training data sees its rank

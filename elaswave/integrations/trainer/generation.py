@@ -22,7 +22,7 @@ from elaswave.state.placeholders import is_sharded
 
 
 @dataclass(slots=True)
-class Gathering:
+class UnshardState:
     """Whether a sharded model's weights are gathered at present, and what its blocks do otherwise.
 
     Attributes:
@@ -34,7 +34,7 @@ class Gathering:
     is_whole: bool = False
 
 
-_sharded = WeakKeyDictionary[nn.Module, Gathering]()
+_sharded = WeakKeyDictionary[nn.Module, UnshardState]()
 _is_refused = ContextVar("is_refused", default=False)
 
 
@@ -52,7 +52,7 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
     """Make a sharded model's `generate` gather the unsharded weights first, so all workers must call it together."""
     if model in _sharded:
         return
-    gathering = _sharded[model] = Gathering(reshards)
+    gathering = _sharded[model] = UnshardState(reshards)
     if not hasattr(model, "generate"):
         return
     plain_generate = model.generate

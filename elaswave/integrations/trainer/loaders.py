@@ -31,7 +31,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, divided_work, launched
 from elaswave.integrations.interface.launched import evaluations, role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.trainer.attributes import mark_attributes, shadowed
 from elaswave.script.assigned import assigned
 from elaswave.script.data.batch_size import batch_size_of, with_batch_size
@@ -79,7 +79,7 @@ class EvaluationLoader(DataLoaderShard):
         """Return the rank's number of batches if the next loop is likely to be divided, and otherwise that of all."""
         is_divided = (
             world.is_complete and not self._is_read_in_batches
-            if world.place is Place.BATCH
+            if world.place is ScriptRegion.BATCH
             else divided_work.divides_loop(world)
         )
         return super().__len__() if is_divided else len(whole_of(self))
@@ -90,7 +90,7 @@ class EvaluationLoader(DataLoaderShard):
         if rank is None:
             if world.imitated is not None and world.is_loading:
                 launched.report_difference(NotElastic("a prepared loader", "read by another loader", *NESTED))
-            self._is_read_in_batches |= world.place is Place.BATCH
+            self._is_read_in_batches |= world.place is ScriptRegion.BATCH
             if not world.is_repeating:
                 role.tell(divided_work.ALL_BATCHES)
             yield from checked_whole_of(self)

@@ -93,7 +93,7 @@ def other_host(event: str, arguments: tuple[Any, ...]) -> str:
     return host if isinstance(host, str) and not is_loopback(host) else ""
 
 
-class Course:
+class TrialProgress:
     """Holds a worker back where its trial ends, and records the milestones that it reaches.
 
     Create it before the script's first line: an elastic framework hides the rank later.

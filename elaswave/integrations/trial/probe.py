@@ -26,7 +26,7 @@ from elaswave.base.patches import Patch, in_use
 from elaswave.base.releases import as_chosen
 from elaswave.control.protocol.codec import from_json
 from elaswave.integrations.trial import observers
-from elaswave.integrations.trial.course import Course, TrialPlan
+from elaswave.integrations.trial.course import TrialPlan, TrialProgress
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import AfterImport
@@ -85,7 +85,7 @@ class _Call:
 class Probe:
     """A hook of all optimizers that writes a `Measurement` of each update."""
 
-    def __init__(self, plan: TrialPlan, course: Course, torch: Any) -> None:
+    def __init__(self, plan: TrialPlan, course: TrialProgress, torch: Any) -> None:
         self._course = course
         self._plan = plan
         self._torch = torch
@@ -197,7 +197,7 @@ def install(words: Sequence[str]) -> None:
     TRIAL_PROBE.check()
     write_sandbox.watch_safetensors()
     plan = from_json(TrialPlan, json.loads(os.environ[PLAN_VARIABLE]))
-    course = Course(plan)
+    course = TrialProgress(plan)
     observers.install(plan.folder)
 
     def add_hook(name: str) -> None:

@@ -13,7 +13,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from elaswave.control.detector import Timeouts
-from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.choice import Choice, RecoveryEstimates, decide
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile
 from elaswave.engines.pipeline.planner.plan import PASSES
 from elaswave.faults.spot_trace import best_fixed_size
@@ -279,7 +279,7 @@ class _PolicyRun:
         if not self._costs.evicts_stragglers:
             return slowed_s
         without_s = self._periods.of(self._name, alive & ~slow) * self._unit_s
-        outlook = Outlook(
+        outlook = RecoveryEstimates(
             steps_left=max(1, round(self._cluster.slow_h * HOUR_S / self._job.step_s)),
             arrival_s=math.inf,
             step_full_s=full_s,

@@ -1,6 +1,6 @@
 """The ranks of one node and their processes, kept in step with torch's process context and the node's service.
 
-Nothing is decided here: `local_workers` and `round_runner` say which rank gets a new process, and when.
+Nothing is decided here: `local_workers` and `restart_coordinator` say which rank gets a new process, and when.
 """
 
 import inspect

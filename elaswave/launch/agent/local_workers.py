@@ -1,7 +1,7 @@
 """Supervises the workers of one node, whatever script they run.
 
 When a process of a job's member ends, its rank alone gets a spare or a new process. When the script keeps its own
-processes, `round_runner` starts all of them again. `restarts/policy.py` decides for both whether and when.
+processes, `restart_coordinator` starts all of them again. `restarts/policy.py` decides for both whether and when.
 """
 
 import os
@@ -26,7 +26,7 @@ from elaswave.launch.agent.spares import Spares
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.launch.mailbox import Topic
-from elaswave.launch.restarts.agent.round_runner import RoundRunner
+from elaswave.launch.restarts.agent.restart_coordinator import RestartCoordinator
 from elaswave.launch.restarts.policy import FAILURES_MAX, Action, WorkerEnd, decide
 from elaswave.launch.worker import exit_report, successor
 from elaswave.launch.worker.exit_report import ExitReport
@@ -66,7 +66,7 @@ class LocalWorkers:
             agent_log.error("there is no standby, as %s", write_sandbox.UNAVAILABLE)
             spares = 0
         self.spares = Spares(self.ranks, spares, max_restarts)
-        self.rounds = RoundRunner(self.ranks, self.spares, program.script, max_restarts, self._begin_attempt)
+        self.rounds = RestartCoordinator(self.ranks, self.spares, program.script, max_restarts, self._begin_attempt)
         self._program = program
         self._max_restarts = max_restarts
         self._wait_notice = wait_notice

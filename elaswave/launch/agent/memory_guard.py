@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from elaswave.base import host_memory, processes
 from elaswave.base.formatting import size
 from elaswave.base.host_memory import MemoryGauge
-from elaswave.launch.agent.standby_room import Room, bytes_needed, room_in
+from elaswave.launch.agent.standby_room import MemoryHeadroom, bytes_needed, room_in
 from elaswave.launch.agent.worker_process import WorkerProcess
 
 KILLED_FIRST = 1000  # the highest `oom_score_adj`
@@ -43,7 +43,7 @@ class MemoryGuard:
         self._worker_bytes = 0  # the largest peak memory of any worker
         self._worker_score = host_memory.oom_score_adj()
         self._standbys: dict[WorkerProcess, int] = {}  # each one's start time, which guards against reused pids
-        self._ended: dict[WorkerProcess, Room | None] = {}  # standbys that were killed; see `take_ended`
+        self._ended: dict[WorkerProcess, MemoryHeadroom | None] = {}  # standbys that were killed; see `take_ended`
         self._changed = threading.Condition()
         self._is_closed = False
         self._thread: threading.Thread | None = None
@@ -84,7 +84,7 @@ class MemoryGuard:
             if ticks is not None and processes.is_alive(standby.pid, ticks):
                 host_memory.set_oom_score_adj(standby.pid, self._worker_score)
 
-    def take_ended(self) -> dict[WorkerProcess, Room | None]:
+    def take_ended(self) -> dict[WorkerProcess, MemoryHeadroom | None]:
         """Return the standbys that this guard has killed since the last call, each with the free memory at that time.
 
         The value is None for a standby that was killed before the workers' size had been measured.

@@ -26,7 +26,7 @@ CHECK_MAX_S = 0.5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Room:
+class MemoryHeadroom:
     """The free memory and the reserve of the memory pool that has the least to spare."""
 
     pool: MemoryPool
@@ -46,14 +46,14 @@ class Room:
         return f"{self.pool.name} has {size(self.pool.free_bytes)} of {size(self.pool.limit_bytes)} free"
 
 
-def room_in(pools: Sequence[MemoryPool], *, are_workers_measured: bool) -> Room:
+def room_in(pools: Sequence[MemoryPool], *, are_workers_measured: bool) -> MemoryHeadroom:
     """Return the free memory and the reserve of the pool (machine or control group) that has the least to spare.
 
     The reserve, which standbys must leave free, is larger until the workers' size is measured.
     """
     share = RESERVE_SHARE if are_workers_measured else EARLY_RESERVE_SHARE
     least_bytes = RESERVE_MIN_BYTES if are_workers_measured else EARLY_RESERVE_MIN_BYTES
-    rooms = (Room(pool=pool, reserve_bytes=max(least_bytes, int(share * pool.limit_bytes))) for pool in pools)
+    rooms = (MemoryHeadroom(pool=pool, reserve_bytes=max(least_bytes, int(share * pool.limit_bytes))) for pool in pools)
     return min(rooms, key=lambda room: room.spare_bytes)
 
 

@@ -43,7 +43,7 @@ from elaswave.launch.launch_settings import (
     is_switched_on,
 )
 from elaswave.launch.restarts import resumes
-from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.worker import arrival, gpu_gate
 from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.unused_settings import script_arguments
@@ -113,7 +113,7 @@ class StartedScript:
         self._program = ""
         self._text: bytes | None = None
         self._copy_descriptor: int | None = None
-        self._board: Board | None = None
+        self._board: SharedProgress | None = None
         if len(words) > 1 and words[0] == "-m":
             self._program = words[1]
             self.imports = _imports_of_module(words[1], words[2:])
@@ -136,7 +136,7 @@ class StartedScript:
             raise ConfigError(RESUME_ARGS, os.environ[RESUME_ARGS], remedy)
 
     @property
-    def board(self) -> Board:
+    def board(self) -> SharedProgress:
         """The memory in which workers tell this agent of the script's steps and saves.
 
         It is made at its first use, when the run folder is known, and the fork server has been forked.
@@ -144,7 +144,7 @@ class StartedScript:
         from elaswave.launch.restarts.agent import stored_record
 
         if self._board is None:
-            self._board = Board.create()
+            self._board = SharedProgress.create()
             self._board.reset(stored_record.first_record(self.words))
         return self._board
 

@@ -109,24 +109,24 @@ def of_running_torchrun() -> TorchrunFlags:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Meeting:
+class RendezvousEndpoints:
     """The addresses at which the nodes of a job find each other."""
 
     seeds: list[tuple[str, int]]
     is_at_master: bool = False  # by `--master-addr`, whose port belongs to the node with `--node-rank=0`
 
 
-def meeting_of(endpoint: str, flags: TorchrunFlags, min_nodes: int, max_nodes: int) -> Meeting:
+def meeting_of(endpoint: str, flags: TorchrunFlags, min_nodes: int, max_nodes: int) -> RendezvousEndpoints:
     """Return where the nodes meet: at the rendezvous endpoint, or without one at `--master-addr`.
 
     A single node needs no known port, so it leaves that of `--master-port` to other jobs.
     """
     if endpoint.strip() or max_nodes == 1 or not flags.master_addr:
-        return Meeting(seeds=seeds_of(endpoint, min_nodes if endpoint.strip() else max_nodes))
+        return RendezvousEndpoints(seeds=seeds_of(endpoint, min_nodes if endpoint.strip() else max_nodes))
     port = int(flags.master_port)
     if not 0 < port < 65536:
         raise ConfigError("--master-port", port, "several nodes need a port that all know, such as 29500")
-    return Meeting(seeds=[(flags.master_addr.strip("[]"), port)], is_at_master=True)
+    return RendezvousEndpoints(seeds=[(flags.master_addr.strip("[]"), port)], is_at_master=True)
 
 
 def wished_index(flags: TorchrunFlags, min_nodes: int) -> int:

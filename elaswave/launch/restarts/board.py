@@ -25,7 +25,7 @@ Save = tuple[str, str]
 """The path that `torch.save` writes, and its staging folder, which is empty if it writes in place."""
 
 
-class Board:
+class SharedProgress:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self.path = f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -25,7 +25,7 @@ def close_gate(run_folder: Path, step: int, name: str) -> Path:
     return gate
 
 
-class Gates:
+class FaultInjectionGates:
     """The gates that were closed when this process began."""
 
     def __init__(self, run_folder: Path | None) -> None:

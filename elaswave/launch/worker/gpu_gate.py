@@ -58,7 +58,7 @@ class KnownProperties:
         return repr(self._real())
 
 
-class Gate:
+class DeferredCudaInit:
     """Answers torch's questions about GPUs without the driver, and removes itself when torch initializes CUDA."""
 
     def __init__(self, torch: Any) -> None:
@@ -160,5 +160,5 @@ def install() -> bool:
     GPU_GATE.check()
     torch = sys.modules["torch"]
     if not torch.cuda.is_initialized():
-        Gate(torch)
+        DeferredCudaInit(torch)
     return True

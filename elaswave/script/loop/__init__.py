@@ -10,5 +10,5 @@ Some topics reach into other packages:
   both for a sharded model, or restarts all workers.
 - The main worker's successor: `succession` in `main_worker` and in `control/primary`, and `launch/worker/successor`.
   Without one, `main_worker/main_restart` and `core/main_worker` restart all workers.
-- Silent data corruption: `checks/rechecks` compares; in `core/recheck`, `verdict` decides, and `going_back` rolls back.
+- Silent data corruption: `checks/rechecks` compares; in `core/recheck`, `verdict` decides, and `rollback` rolls back.
 """

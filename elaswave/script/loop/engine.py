@@ -16,7 +16,7 @@ from elaswave.core.identity import job_identity
 from elaswave.core.member import Member
 from elaswave.errors import Dismissed, PeerLost, is_failure
 from elaswave.run.event_fields import RecoveryFields
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.steps.reduction import SideReport
@@ -48,7 +48,7 @@ class LoopEngine(Engine):
     computes_alone: bool
     ends_unsharded = False
 
-    def __init__(self, member: Member, kept: Kept) -> None:
+    def __init__(self, member: Member, kept: KeptObjects) -> None:
         self.member = member
         member.engine = self
         self.num_shared = 0

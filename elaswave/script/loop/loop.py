@@ -22,7 +22,7 @@ from elaswave.script.data import bookmark
 from elaswave.script.data.epochs import LoopRequest
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import BEFORE_BATCHES, keep_initial_seed, seed_all
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.checkpoints.saver import Checkpointing
@@ -128,7 +128,7 @@ class Loop:
     # of the present loop
     buffers: Buffers
 
-    def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
+    def __init__(self, member: Member, engine: "LoopEngine", kept: KeptObjects) -> None:
         """Create all parts of the loop for one training.
 
         If the script has trained before in this process, the journal and the known workers carry over from

@@ -45,7 +45,7 @@ class Stage(Enum):
     BATCHES = auto()  # the script is in the loop over a step's batches
 
 
-class Attempt(Enum):
+class StepRepetition(Enum):
     """Whether the present or next step is offered again, although all workers have run its code to its end."""
 
     FIRST = auto()
@@ -96,7 +96,7 @@ class LoopStatus:
         self.is_ending = False
         self.step_is_abandoned = False
         self.stage = Stage.SCRIPT
-        self.attempt = Attempt.FIRST
+        self.attempt = StepRepetition.FIRST
         self.has_asked_for_main = False
         self.open_batch: int | None = None
 
@@ -124,16 +124,16 @@ class LoopStatus:
 
     @property
     def is_recomputing(self) -> bool:
-        return self.attempt is not Attempt.FIRST
+        return self.attempt is not StepRepetition.FIRST
 
     @property
     def is_silent(self) -> bool:
-        return self.attempt is Attempt.SILENT_REPETITION
+        return self.attempt is StepRepetition.SILENT_REPETITION
 
     def end_silence(self) -> None:
         """Let the main worker write in the rest of a repeated step."""
         if self.is_silent:
-            self.attempt = Attempt.SAVING_REPETITION
+            self.attempt = StepRepetition.SAVING_REPETITION
 
     @property
     def is_catching_up(self) -> bool:

@@ -87,7 +87,7 @@ class Findings(NamedTuple):
     values: set[str]
 
 
-class Inspector:
+class SkippableStepFinder:
     """Inspects the script between steps, records the steps that a replay can skip, and applies such skips.
 
     Attributes:

@@ -15,10 +15,10 @@ from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.main_worker.handover import SuccessorRole
 from elaswave.script.loop.membership.workers import ActiveWorkers
-from elaswave.script.replay import journal, modes, numbers
+from elaswave.script.replay import journal, modes, scalar_reads
 from elaswave.script.replay.journal import Excerpt, Journal, MissingLines, Skip
 from elaswave.script.replay.modes import Mode
-from elaswave.script.replay.numbers import Noted, Numbers
+from elaswave.script.replay.scalar_reads import Noted, ScalarReadReplay
 from elaswave.script.replay.shortcuts import Shortcuts
 from elaswave.state import states
 
@@ -96,7 +96,7 @@ class Replay:
     def __init__(self, setting: ScriptState, as_successor: SuccessorRole) -> None:
         self._as_successor = as_successor
         self.journal = Journal()
-        self.numbers = Numbers()
+        self.numbers = ScalarReadReplay()
         self.shortcuts = Shortcuts()
         self.once_samples = dict[str, list[Any]]()
         self._setting = setting
@@ -133,7 +133,7 @@ class Replay:
         self.was_resumed = False
         self.is_resuming = False
         self.has_inherited = False
-        numbers.activate(self.numbers if self.is_recorded else None)
+        scalar_reads.activate(self.numbers if self.is_recorded else None)
         if is_later and workers.has_state:
             self._end_line()
             self.record(ReplayKind.TRAINING)
@@ -149,7 +149,7 @@ class Replay:
         write_sandbox.file_history.end_training()
         if is_last:
             self.pause()
-            numbers.activate(None)
+            scalar_reads.activate(None)
 
     @property
     def is_on(self) -> bool:

@@ -23,7 +23,7 @@ from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.fallback import Fallback
-from elaswave.script.replay.inspection import Inspector, SkippedSteps
+from elaswave.script.replay.inspection import SkippableStepFinder, SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
 from elaswave.script.replay.verification import Verification
@@ -51,7 +51,7 @@ class ReplayedSteps:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.inspector = Inspector(loop)
+        self.inspector = SkippableStepFinder(loop)
         self.fallback = Fallback(loop.member, loop.workers, loop.replay, lambda: loop.status.present_step is not None)
         self.verification = Verification(loop.member, loop.workers, loop.replay, loop.status, self.fallback)
         self.needs_batches = True

@@ -12,7 +12,7 @@ from elaswave.base.user_code import module_of
 from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
 from elaswave.run.events import Recorder
-from elaswave.script.kept import Kept, KeptValues
+from elaswave.script.kept import KeptObjects, KeptValues
 from elaswave.script.legacy import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.iterators import position_of
@@ -47,7 +47,7 @@ class Script:
         moved_iterators: by id, the paths of iterators that such a script has advanced in code that was undone.
     """
 
-    def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
+    def __init__(self, setting: ScriptState, changes: Changes, kept: KeptObjects, recorder: Recorder) -> None:
         """Set up one training's access to the script's variables; nothing is read before its loop begins.
 
         Args:

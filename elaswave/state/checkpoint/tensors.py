@@ -284,8 +284,8 @@ def _reads_for(piece: Piece, table: PieceTable) -> Iterator[tuple[str, _Read]]:
         raise ValueError(f"{piece.key} is incomplete: some of elements {piece.offset} to {stop} are missing")
 
 
-# Every worker writes its part, and none waits for another. `core.checkpoint_fates` decides who finishes the checkpoint,
-# unless a writer sees all parts at once: workers that end with an error can tell each other nothing.
+# Every worker writes its part, and none waits for another. `core.checkpoint_outcomes` decides who finishes the
+# checkpoint, unless a writer sees all parts at once: workers that end with an error can tell each other nothing.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,7 +18,7 @@ from elaswave.communicator.reports import exchange
 from elaswave.config import Config, from_mapping
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
-from elaswave.core.ownership import Ownership
+from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.step import begin_attempt, end_attempt, exchange_reports, finish_step, offer_steps
 from elaswave.engines.pipeline.sharded_state import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
@@ -85,7 +85,7 @@ def member_of(worker: SimWorker) -> Member:
     member = Member(config, agent, communicator, Recorder(clock=Clock(worker)))
     marker: Any = Marker(world)
     member.run_folder, member.identity = marker, {}
-    member.ownership = Ownership(agent, "simulated")  # of no folder: a lease has real files, threads and time
+    member.ownership = CheckpointLeases(agent, "simulated")  # of no folder: a lease has real files, threads and time
     return member
 
 

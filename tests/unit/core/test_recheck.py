@@ -67,12 +67,14 @@ NEW = {"seniority": 9, "is_new": True}
     ],
 )
 def test_verdicts(workers, strikes, cause, suspects):
-    testimonies = [verdict.Testimony(worker_id=name, **facts) for name, facts in zip("abcd", workers, strict=False)]
+    testimonies = [
+        verdict.RecomputeReport(worker_id=name, **facts) for name, facts in zip("abcd", workers, strict=False)
+    ]
     assert judge(testimonies, strikes) == Verdict(cause, (*suspects,))
 
 
 def test_there_is_no_verdict_when_the_suspect_was_lost():
-    assert judge([verdict.Testimony(worker_id=name, **RIGHT) for name in "ab"], {}) is None
+    assert judge([verdict.RecomputeReport(worker_id=name, **RIGHT) for name in "ab"], {}) is None
 
 
 def test_strikes_until_a_worker_is_faulty():

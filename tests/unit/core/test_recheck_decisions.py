@@ -74,7 +74,7 @@ def test_the_first_batch_with_two_results_is_disputed():
 
 
 def a_testimony(worker_id, *repeated, **facts):
-    return verdict.Testimony(worker_id=worker_id, repeated=repeated, **facts)
+    return verdict.RecomputeReport(worker_id=worker_id, repeated=repeated, **facts)
 
 
 def test_a_team_is_represented_by_the_worker_whose_operation_went_wrong():

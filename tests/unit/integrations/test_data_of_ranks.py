@@ -11,7 +11,7 @@ from support.lazy import Lazy
 from elaswave.errors import NotElastic
 from elaswave.integrations.catalogue import MESSAGES
 from elaswave.integrations.interface import divided_work, exchange, launched
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.run.run_folder import mark_begun
 from elaswave.script.legacy import corrections
@@ -148,7 +148,9 @@ def test_a_new_worker_divides_a_loop_after_a_training_only_if_the_others_have(tm
     monkeypatch.setattr(exchange.arrival, "first_folder", lambda: tmp_path)
     after = [SimpleNamespace(training_index=index, has_state=False) for index in range(2)]
     exchange.note_divided_loop_after(after[1])
-    worlds = [SimpleNamespace(place=Place.OUTSIDE, loop=None, interim_membership=membership) for membership in after]
+    worlds = [
+        SimpleNamespace(place=ScriptRegion.OUTSIDE, loop=None, interim_membership=membership) for membership in after
+    ]
     assert [*map(divided_work.divides_loop, worlds)] == [False, True]
 
 

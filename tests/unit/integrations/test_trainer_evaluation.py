@@ -21,9 +21,9 @@ RANKS = 3
 
 def in_passes(compute):
     """The results of all ranks, and the number of passes."""
-    knowledge = passes.Knowledge()
+    knowledge = passes.KnownResults()
     for count in range(1, 10):
-        attempts = [passes.Attempt(rank, RANKS, knowledge) for rank in range(RANKS)]
+        attempts = [passes.SpeculativeBatch(rank, RANKS, knowledge) for rank in range(RANKS)]
         reports = [attempt.run(partial(compute, rank, attempt)) for rank, attempt in enumerate(attempts)]
         if (knowledge := passes.after_pass(reports)).is_final:
             return [report.result for report in reports], count

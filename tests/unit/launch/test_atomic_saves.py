@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.restarts.staged_files import StagedFile
 from elaswave.launch.restarts.worker.saves import Saver
 from elaswave.launch.unedited import marks
@@ -28,7 +28,7 @@ def board(monkeypatch, tmp_path):
     monkeypatch.setattr(marks, "is_plain", lambda: True)
     for module in (torch, torch.serialization):
         monkeypatch.setattr(module, "save", PLAIN_SAVE)
-    board = Board.create()
+    board = SharedProgress.create()
     Saver(board, 0, 0, None).install()
     yield board
     board.close()
@@ -113,7 +113,7 @@ def test_a_file_system_that_cannot_rename_gets_a_copy(monkeypatch):
         assert (os.listdir(), torch.load("last.pt")) == (["last.pt"], content)
 
 
-def save_and_die_at(operation: int, board: Board) -> None:
+def save_and_die_at(operation: int, board: SharedProgress) -> None:
     counter = itertools.count()
 
     def count(event, _=None):

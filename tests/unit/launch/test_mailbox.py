@@ -9,7 +9,7 @@ import pytest
 
 from elaswave.base.background_writes import background
 from elaswave.launch import mailbox
-from elaswave.launch.agent.probation import Probation
+from elaswave.launch.agent.early_failures import EarlyFailureWatch
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited import marks
 from elaswave.launch.worker.exit_report import this_worker
@@ -62,7 +62,7 @@ def test_marks_reach_the_agent_and_its_record(worker_mailbox, monkeypatch, tmp_p
 @pytest.mark.parametrize("has_trained", [False, True])
 def test_an_outage_neither_ends_the_probation_nor_extends_it(is_down, has_trained, worker_mailbox, monkeypatch):
     rank = MagicMock(**{"process.has_trained": has_trained})
-    probation = Probation(MagicMock(**{"service.view": None, "__iter__": lambda _: iter([rank])}))
+    probation = EarlyFailureWatch(MagicMock(**{"service.view": None, "__iter__": lambda _: iter([rank])}))
     with monkeypatch.context() as patch:
         if is_down:
             patch.setattr("os.stat", Mock(side_effect=OSError(errno.EIO, "down")))
@@ -73,7 +73,7 @@ def test_an_outage_neither_ends_the_probation_nor_extends_it(is_down, has_traine
 
 def test_the_workers_of_another_node_end_the_probation_too(worker_mailbox, tmp_path):
     rank = MagicMock(**{"process.has_trained": False})
-    probation = Probation(MagicMock(**{"service.view": None, "__iter__": lambda _: iter([rank])}))
+    probation = EarlyFailureWatch(MagicMock(**{"service.view": None, "__iter__": lambda _: iter([rank])}))
     assert probation.concerns_workers()
     end_probation(tmp_path)
     assert not probation.concerns_workers()
@@ -84,6 +84,6 @@ def test_a_kill_fails_the_probation_only_if_it_has_ended_a_hang(why_killed, work
     rank = MagicMock(**{"process.has_trained": False})
     ranks = MagicMock(**{"service.view": None, "__iter__": lambda _: iter([rank])})
     ranks.service.why_killed.return_value = why_killed
-    probation = Probation(ranks)
+    probation = EarlyFailureWatch(ranks)
     probation.note_exit(rank.process, -9, None)
     assert (probation.fail() is not None) == bool(why_killed)

@@ -16,15 +16,15 @@ from elaswave.control.protocol.messages import TEXT_MAX
 from elaswave.errors import ConfigError
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.restarts import resumes
-from elaswave.launch.restarts.agent.round_runner import ERROR_MAX
-from elaswave.launch.restarts.agent.rounds import RECORD_CARRIERS, Announcement, ProcessLoss, carries_record
-from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.agent.restart_coordinator import ERROR_MAX
+from elaswave.launch.restarts.agent.rounds import RECORD_CARRIERS, Announcement, FailedProcess, carries_record
+from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.restarts.resumes import Fingerprint, ResumeRecord, Saved, Verdict
 from elaswave.launch.restarts.worker import resume_watch
 from elaswave.launch.restarts.worker.saves import Saver
 from elaswave.launch.restarts.worker.steps import StepCounter
 from elaswave.launch.unedited import marks
-from elaswave.launch.unedited.gates import Gates
+from elaswave.launch.unedited.gates import FaultInjectionGates
 
 
 class Stopped(BaseException):
@@ -50,7 +50,7 @@ class Script:
         self.board.reset(resumes.for_next_start(resumes.stopped(self.record, self.board.steps()[0])))
         for hooks in ("_global_optimizer_pre_hooks", "_global_optimizer_post_hooks"):
             self._monkeypatch.setattr(import_module("torch.optim.optimizer"), hooks, OrderedDict())
-        watch = resume_watch.ResumeWatch(self.board, Gates(None), is_checked=is_checked)
+        watch = resume_watch.ResumeWatch(self.board, FaultInjectionGates(None), is_checked=is_checked)
         StepCounter(self.board, watch).install()
         self._saver = Saver(self.board, 0, 0, watch)
         torch.manual_seed(seed)
@@ -84,7 +84,7 @@ def script(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(marks, "is_plain", lambda: True)
     monkeypatch.setattr(resume_watch.os, "kill", stop)
-    board = Board.create()
+    board = SharedProgress.create()
     yield Script(board, monkeypatch)
     board.close()
 
@@ -233,7 +233,7 @@ def test_announcements_stay_small_in_a_long_run_on_many_nodes():
     record = ResumeRecord(initial=saved)
     for step in range(10**9, 10**9 + 100):
         record = replace(resumes.confirmed(record), unconfirmed=replace(saved, step=step))
-    loss = ProcessLoss(rank=1, pid=1, exit_code=1, error="e" * ERROR_MAX)
+    loss = FailedProcess(rank=1, pid=1, exit_code=1, error="e" * ERROR_MAX)
     node = Announcement(host="h" * 255, port=1, processes=8, loss=loss, record=record, running_record=record)
     assert len(str(to_json(node))) < TEXT_MAX
     old_nodes = dict.fromkeys(map(str, range(100)), node)

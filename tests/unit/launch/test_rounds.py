@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from elaswave.launch.restarts.agent import rounds
-from elaswave.launch.restarts.agent.rounds import Announcement, ProcessLoss, RoundPhase
+from elaswave.launch.restarts.agent.rounds import Announcement, FailedProcess, RoundPhase
 from elaswave.launch.restarts.policy import JOINED_S, Action, RestartHistory, decide
 
 
-def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> ProcessLoss:
-    return ProcessLoss(rank=rank, pid=1, exit_code=exit_code, error=error, failed_at=failed_at)
+def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> FailedProcess:
+    return FailedProcess(rank=rank, pid=1, exit_code=exit_code, error=error, failed_at=failed_at)
 
 
 def nodes(**states: dict) -> dict[str, Announcement]:

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 
 
 class Quantized(nn.Module):
@@ -18,8 +18,8 @@ class Quantized(nn.Module):
         destination[f"{prefix}weight.absmax"] = self.absmax
 
 
-def kept_model(scale: float = 1.0, outputs: int = 2) -> Kept:
-    kept = Kept()
+def kept_model(scale: float = 1.0, outputs: int = 2) -> KeptObjects:
+    kept = KeptObjects()
     kept.add(nn.Sequential(Quantized(scale), nn.Linear(4, outputs)))
     return kept
 

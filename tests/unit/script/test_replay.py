@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError
-from elaswave.script.replay import budget, journal, numbers
+from elaswave.script.replay import budget, journal, scalar_reads
 from elaswave.script.replay.budget import Budget
 from elaswave.script.replay.journal import Journal, MissingLines, Skip
 from elaswave.script.replay.shortcuts import Shortcuts
@@ -128,14 +128,14 @@ def decide(loss, weights):
 def test_a_replay_decides_by_the_numbers_of_the_others():
     found, noted = [], None
     for loss, weights in [(torch.tensor(5.0), torch.tensor([0, 0.1, 3])), (torch.tensor(0.0), torch.zeros(3))]:
-        process = numbers.Numbers()
+        process = scalar_reads.ScalarReadReplay()
         process.give(noted)
         process.is_active = True
-        numbers.activate(process)
+        scalar_reads.activate(process)
         try:
             found.append(decide(loss, weights))
         finally:
-            numbers.activate(None)
+            scalar_reads.activate(None)
         noted = json.loads(json.dumps(process.take_noted()))
     assert found[1] == found[0] == decide(torch.tensor(5.0), torch.tensor([0, 0.1, 3]))
 

@@ -37,7 +37,7 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import Notices, worker_log
 from elaswave.engines.sharded.component import SnapshotComponent
-from elaswave.script.loop.status import Attempt
+from elaswave.script.loop.status import StepRepetition
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.undo import Undo
 
@@ -154,7 +154,7 @@ class SnapshotOverlap(SnapshotComponent):
         self._finalize_pending_step()
         recomputation = self._recomputation
         self._recomputation = None
-        loop.status.attempt = Attempt.FIRST
+        loop.status.attempt = StepRepetition.FIRST
         if recomputation is None:
             return
         loop.script.go_forward()
@@ -265,7 +265,7 @@ class SnapshotOverlap(SnapshotComponent):
             return True
         if self._recomputation is None:
             self._recomputation = unsaved_step
-            loop.status.attempt = Attempt.SILENT_REPETITION
+            loop.status.attempt = StepRepetition.SILENT_REPETITION
             loop.script.note_forward(is_in_next_step=self.pending is not None)
             if loop.workers.is_first:
                 worker_log.info(

@@ -23,7 +23,7 @@ from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
-from elaswave.script.loop.collectives.passes import Attempt, Call, Knowledge, Report, after_pass
+from elaswave.script.loop.collectives.passes import Call, KnownResults, Report, SpeculativeBatch, after_pass
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.steps.evaluation import share_list
 from elaswave.state import rng_resharding
@@ -66,7 +66,7 @@ class Rounds:
         self.ranks = self._world_size // self._partners
         self._outside = OutsideRanks()
         self._number = -1  # of the present round, from 0
-        self._present: Attempt | None = None
+        self._present: SpeculativeBatch | None = None
         if loop is None:
             self.seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
         else:
@@ -153,7 +153,7 @@ class Rounds:
         self._number += 1
         self._outside.find_main()  # before the mark, as a new main worker loads another state here
         undo = work.mark()
-        knowledge = Knowledge()
+        knowledge = KnownResults()
         while True:
             if self._loop is None:
                 with self._outside.unrecorded():
@@ -173,19 +173,19 @@ class Rounds:
     def compute_own(self, work: Round) -> None:
         """Compute only this worker's batch of the next round, for its side effects; collectives return guesses."""
         self._number += 1
-        self._attempt(work, self.own_rank, Knowledge())
+        self._attempt(work, self.own_rank, KnownResults())
 
     def _global_rank_of(self, rank: int) -> int:
         """Return the rank that the script sees while this worker computes the batch of a data-parallel rank."""
         return rank if self._loop is None else model_parallel.rank_for(self._loop, rank)
 
-    def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
+    def _attempt(self, work: Round, rank: int, knowledge: KnownResults) -> Report:
         """Compute a rank's batch without the other workers, and return its result and its calls of collectives.
 
         The collectives are answered from `knowledge`, which has the certain or guessed results of earlier passes. The
         batch's side effects are undone unless it belongs to this worker's own rank.
         """
-        attempt = self._present = Attempt(self._global_rank_of(rank), self._world_size, knowledge)
+        attempt = self._present = SpeculativeBatch(self._global_rank_of(rank), self._world_size, knowledge)
         undo = work.mark() if rank != self.own_rank else lambda: None
         with self._as_rank(rank, attempt.gather):
             report = attempt.run(partial(work.compute, rank, attempt.without_guesses))
@@ -207,7 +207,7 @@ class Rounds:
             with self._loop.generators.seeded(*position), rank_context:
                 yield
 
-    def _try_round_outside_training(self, work: Round, knowledge: Knowledge) -> list[Report]:
+    def _try_round_outside_training(self, work: Round, knowledge: KnownResults) -> list[Report]:
         """Try once to compute an evaluation batch of every rank, outside of a training; return the ranks' reports.
 
         If each rank has a worker, this one computes only its own batch, and otherwise all in turn. The list is empty if
@@ -219,7 +219,7 @@ class Rounds:
         report = self._compute_with_real_collectives(work, self.own_rank, outside.exchange)
         return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]
 
-    def _try_round_in_training(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
+    def _try_round_in_training(self, loop: Loop, work: Round, knowledge: KnownResults) -> list[Report]:
         """Try once to compute an evaluation batch of every rank, divided among the workers; return the ranks' reports.
 
         While every rank has a worker, collectives in the batches are real. Otherwise they are answered from
@@ -260,7 +260,7 @@ class Rounds:
 
         After a failure the batch runs to its end with guesses, as it may have swapped weights, or gathered shards.
         """
-        attempt = self._present = Attempt(self._global_rank_of(rank), self._world_size, Knowledge())
+        attempt = self._present = SpeculativeBatch(self._global_rank_of(rank), self._world_size, KnownResults())
 
         def gather(name: str, value: Any) -> list[Any]:
             """Gather a value from all ranks; once a peer has failed, return guessed values instead."""

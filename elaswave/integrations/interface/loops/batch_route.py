@@ -49,7 +49,7 @@ _SOLE_REFERENCES = 3  # the one owner, the list of links, and the argument of `s
 
 
 @dataclass(frozen=True, slots=True)
-class Askers:
+class ConsumerFrames:
     """The frames that are asking for a batch, the innermost first: generators, and then the function with the loop.
 
     Only their ids are kept, as a frame would keep its variables alive.
@@ -61,7 +61,7 @@ class Askers:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Links:
+class IteratorChain:
     """The iterators between a loader and the script's loop.
 
     No reference to them is kept, as that would keep `break` from closing the generators.
@@ -88,11 +88,11 @@ def asking_frames(frame: FrameType) -> list[FrameType]:
     return frames
 
 
-def askers_of(frames: list[FrameType]) -> Askers:
+def askers_of(frames: list[FrameType]) -> ConsumerFrames:
     """Return an identity of the frames that ask for a batch, by which a loop notices when other frames ask."""
     *generators, caller = frames
     place = tuple((frame.f_code, instruction_of(frame)) for frame in frames[1:])
-    return Askers(tuple(map(id, generators)), id(caller), place)
+    return ConsumerFrames(tuple(map(id, generators)), id(caller), place)
 
 
 def place_of(frame: FrameType) -> str:
@@ -151,7 +151,7 @@ def _is_comprehension(code: CodeType, offset: int) -> bool:
     return last in _COLLECTS and jump == "JUMP_BACKWARD"
 
 
-def youngest_links(askers: Askers) -> Links | None:
+def youngest_links(askers: ConsumerFrames) -> IteratorChain | None:
     """Find the iterators between the loader and the script's loop among the garbage collector's youngest objects.
 
     That is faster than `all_links`, and works as a wrapper is mostly younger than its generator. Returns None if the
@@ -162,7 +162,7 @@ def youngest_links(askers: Askers) -> Links | None:
     return _wrapping_iterators_among(candidates, askers) if is_young else None
 
 
-def all_links(askers: Askers) -> Links:
+def all_links(askers: ConsumerFrames) -> IteratorChain:
     """Find the iterators between the loader and the script's loop among all objects, in tens of milliseconds."""
     _native_iterator_types.cache_clear()  # an extension may have brought further ones
     is_asking = partial(_is_asking, askers)
@@ -176,12 +176,12 @@ def _native_iterator_types() -> frozenset[type]:
     return frozenset(filter(is_native_iterator_type, with_subclasses([object]))) - {type(iter(()))}
 
 
-def _is_asking(askers: Askers, thing: Any) -> bool:
+def _is_asking(askers: ConsumerFrames, thing: Any) -> bool:
     """Return whether an object is one of the running generators that are asking for the batch."""
     return type(thing) is GeneratorType and thing.gi_running and id(thing.gi_frame) in askers.generator_ids
 
 
-def _wrapping_iterators_among(candidates: list[Any], askers: Askers) -> Links:
+def _wrapping_iterators_among(candidates: list[Any], askers: ConsumerFrames) -> IteratorChain:
     """Pick the iterators that wrap the loader in the script's loop, and check that each can repeat a batch.
 
     All other objects are removed from `candidates`, as the references to the iterators are counted.
@@ -201,7 +201,7 @@ def _wrapping_iterators_among(candidates: list[Any], askers: Askers) -> Links:
         elif not _keeps_nothing(candidates[index]):
             reasons.append(f"gets its batches through `{kind.__name__}`")
         is_held |= sys.getrefcount(candidates[index]) != _SOLE_REFERENCES
-    return Links(
+    return IteratorChain(
         ids=frozenset(map(id, candidates)),
         kinds=tuple(map(type, candidates)),
         counts=counts,
@@ -210,7 +210,7 @@ def _wrapping_iterators_among(candidates: list[Any], askers: Askers) -> Links:
     )
 
 
-def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
+def _route_among(candidates: list[Any], askers: ConsumerFrames) -> list[Any]:
     """Return the chain of iterators from the loader to the script's `for`, picked from the objects in `candidates`.
 
     It contains the generators that are fetching the batch, the innermost first, each followed by the C iterators that

@@ -27,7 +27,7 @@ from elaswave.integrations.interface.loops import shares
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
 from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.job import loop_of
 from elaswave.script.data.batch_size import batch_size_of
 from elaswave.script.variables.objects import frames_above, is_of_script
@@ -110,7 +110,7 @@ class Loader:
     @property
     def _is_asked_for_later_share(self) -> bool:
         """Whether this is a training batch between two evaluations of this loader that the ranks divide."""
-        is_in_batch = self.share is not None and torch.is_grad_enabled() and world.place is Place.BATCH
+        is_in_batch = self.share is not None and torch.is_grad_enabled() and world.place is ScriptRegion.BATCH
         return is_in_batch and self._stage is None and world.is_complete
 
     def _length(self, *, evaluates: bool) -> int:

@@ -26,7 +26,7 @@ from elaswave.base.patches import Patch
 from elaswave.core.ending import is_left_by_choice
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface.loops import batch_route
-from elaswave.integrations.interface.loops.batch_route import Links
+from elaswave.integrations.interface.loops.batch_route import IteratorChain
 from elaswave.script.variables.objects import frames_above
 from elaswave.script.variables.stack import CallSite
 
@@ -77,7 +77,7 @@ class ScriptLoop:
         self._line = self._frame.f_lineno
         self.place = batch_route.place_of(self._frame)
         self._offsets = range(0)  # of the loop's instructions, if it is safe
-        self._links: Links | None = None
+        self._links: IteratorChain | None = None
         self._refusal = self._refusal or batch_route.refusal_of_frames(frames)
         if self._refusal is not None:
             return
@@ -98,7 +98,7 @@ class ScriptLoop:
         self._kinds_by_place[self._askers.place] = links.kinds
         self._adopt(links)
 
-    def _adopt(self, links: Links) -> None:
+    def _adopt(self, links: IteratorChain) -> None:
         self._links = links
         if links.why_unshrinkable:
             self._refusal = batch_route.refusal_at(self.place, links.why_unshrinkable)

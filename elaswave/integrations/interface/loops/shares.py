@@ -28,7 +28,7 @@ from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation import early_weights
 from elaswave.integrations.interface.launched import evaluations, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
-from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
 from elaswave.script.loop.loop import Loop
@@ -67,7 +67,7 @@ def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
     loop = loop_of(job) if job._has_begun and not job.member.has_finished else None
     if loop is not None and loop.ranks.are_several and not is_stream:
         return Stage.REAL_RANKS
-    if not launched.unedited_script or launched.initial_workers() == 1 or world.place is Place.ALONE:
+    if not launched.unedited_script or launched.initial_workers() == 1 or world.place is ScriptRegion.ALONE:
         return None
     if loop is not None:
         return _stage_in(loop)
@@ -93,7 +93,7 @@ def _stage_in(loop: Loop) -> Stage | None:
     stage = Stage.REAL_RANKS if loop.engine.computes_alone else Stage.SHARDED
     if stage is Stage.REAL_RANKS and not loop.ranks.are_several:
         return None
-    if stage is Stage.SHARDED and world.place is Place.BATCH:
+    if stage is Stage.SHARDED and world.place is ScriptRegion.BATCH:
         return None
     if replay.is_following and not replay.is_live:
         return stage if exchange.were_others_divided(loop) else None

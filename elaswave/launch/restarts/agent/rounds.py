@@ -35,7 +35,7 @@ EXTERNAL_SIGNALS = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProcessLoss:
+class FailedProcess:
     """The end of one process, for which all others have to end, too."""
 
     rank: int
@@ -91,7 +91,7 @@ class Announcement:
     round: int = 0
     phase: RoundPhase = RoundPhase.READY
     nodes_seen: str = ""  # `digest_of` the nodes with which it would begin the round, or has begun it
-    loss: ProcessLoss | None = None  # the first one on this node in the round before
+    loss: FailedProcess | None = None  # the first one on this node in the round before
     has_progressed: bool = False  # that round went on from a newer snapshot than the one before it
     stall: Stall | None = None  # in the round that runs
     record: ResumeRecord | None = None  # of the script's steps and checkpoints, at the end of the round before
@@ -162,7 +162,7 @@ def node_that_hangs(nodes: Nodes) -> str | None:
     return lagging[0] if is_hung else None
 
 
-def cause_of(old_nodes: Nodes, nodes: Nodes) -> ProcessLoss | None:
+def cause_of(old_nodes: Nodes, nodes: Nodes) -> FailedProcess | None:
     """Return the process failure that has caused a restart of all processes; None if a node has come or gone.
 
     `old_nodes` are the nodes before the restart, and `nodes` the present ones.
@@ -198,7 +198,7 @@ def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
     return {name: str(value) for name, value in values.items()}
 
 
-def worker_end_of(loss: ProcessLoss, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
+def worker_end_of(loss: FailedProcess, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
     """Describe the failure that has stopped all processes, for `policy.decide` to choose whether they start again.
 
     They do unless the script is wrong. `lived_s` is how long they ran, and `has_progressed` whether they got further

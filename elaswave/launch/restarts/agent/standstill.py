@@ -18,7 +18,7 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.formatting import counted
 from elaswave.control.detector import UNKNOWN_SHARE, Timeouts
 from elaswave.control.node.hangs import SaveStacks
-from elaswave.launch.restarts.agent.rounds import ProcessLoss, Stall
+from elaswave.launch.restarts.agent.rounds import FailedProcess, Stall
 from elaswave.launch.restarts.worker import collectives
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ class HangWatch:
             self._stall = self._meter.add(now, {rank: sample_of(pid) for rank, pid in pids.items()})
         return self._stall
 
-    def check(self, pids: Mapping[int, int], hung_node: str | None, node_id: str) -> ProcessLoss | None:
+    def check(self, pids: Mapping[int, int], hung_node: str | None, node_id: str) -> FailedProcess | None:
         """Report a hang once, and return the failure with which this node is to restart all processes, if any.
 
         `hung_node` is the node that the stalls of all nodes blame, and `node_id` this one. Only the blamed node returns
@@ -200,7 +200,7 @@ class HangWatch:
         if self._service.timeouts.on_hang != "replace" or hung_node != node_id or not self._others_save.passed():
             return None
         error = f"it hangs at {self._first.line}"
-        return ProcessLoss(rank=self._first.rank, pid=self._first.pid, exit_code=1, error=error, is_hung=True)
+        return FailedProcess(rank=self._first.rank, pid=self._first.pid, exit_code=1, error=error, is_hung=True)
 
     def _report(self, positions: Sequence[Position]) -> Position:
         """Report a hang to the user, save the processes' stacks, and return the position of the one furthest behind."""

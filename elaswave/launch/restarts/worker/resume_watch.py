@@ -34,10 +34,10 @@ from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.launch.bootstrap import EXIT_REFUSED
 from elaswave.launch.restarts import resumes
-from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.restarts.resumes import Fingerprint, ResumeRecord, Saved, Verdict
 from elaswave.launch.restarts.staged_files import StagedFile, hidden_beside
-from elaswave.launch.unedited.gates import Gates
+from elaswave.launch.unedited.gates import FaultInjectionGates
 from elaswave.launch.worker.fingerprints import UNREADABLE, addresses_of, fingerprint_of, parameters_of, tensors_in
 
 Hook = Callable[[Optimizer], None]
@@ -46,7 +46,7 @@ Hook = Callable[[Optimizer], None]
 class ResumeWatch:
     """Records on rank 0 the checkpoints that the script saves, and checks that a restarted script has loaded one."""
 
-    def __init__(self, board: Board, gates: Gates, *, is_checked: bool) -> None:
+    def __init__(self, board: SharedProgress, gates: FaultInjectionGates, *, is_checked: bool) -> None:
         """Continue the record of checkpoints that the agent has left on the `board`, the memory that both share.
 
         `gates` hold the script at the steps of injected faults. With `is_checked`, a restarted script that has not

@@ -9,9 +9,9 @@ import sys
 from elaswave.launch import write_sandbox
 from elaswave.launch.launch_settings import ATOMIC_SAVE, RESUME_ARGS, RESUME_CHECK, is_switched_on
 from elaswave.launch.restarts import resumes
-from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.unedited import marks
-from elaswave.launch.unedited.gates import Gates
+from elaswave.launch.unedited.gates import FaultInjectionGates
 from elaswave.launch.worker.arrival import is_spare
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.launch.worker.node_client import given_local_rank
@@ -25,14 +25,14 @@ def install(board_path: str) -> None:
     """
     if not marks.is_plain() or is_spare() or write_sandbox.is_sandboxed():
         return
-    board = Board.open(board_path)
+    board = SharedProgress.open(board_path)
     sys.argv.extend(resumes.arguments_for(board.record_at_start(), os.environ.get(RESUME_ARGS, "")))
     rank = int(os.environ["RANK"])
     local_rank = int(given_local_rank())
     AfterImport(["torch"], lambda _: _watch(board, rank, local_rank)).begin()
 
 
-def _watch(board: Board, rank: int, local_rank: int) -> None:
+def _watch(board: SharedProgress, rank: int, local_rank: int) -> None:
     """Install the hooks that tell the agent of the script's steps and saves, through shared memory (`board`).
 
     Rank 0 checks that a restarted script resumes, each node's first process counts steps, and all processes save
@@ -44,7 +44,9 @@ def _watch(board: Board, rank: int, local_rank: int) -> None:
 
     watch = None
     if rank == 0:
-        watch = ResumeWatch(board, Gates(current_run_folder()), is_checked=is_switched_on(RESUME_CHECK, os.environ))
+        watch = ResumeWatch(
+            board, FaultInjectionGates(current_run_folder()), is_checked=is_switched_on(RESUME_CHECK, os.environ)
+        )
     if local_rank == 0:
         StepCounter(board, watch).install()
     if is_switched_on(ATOMIC_SAVE, os.environ):

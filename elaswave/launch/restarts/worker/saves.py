@@ -18,7 +18,7 @@ import torch
 from elaswave.base.log import Notices, log
 from elaswave.base.patches import Patch
 from elaswave.launch import launch_settings
-from elaswave.launch.restarts.board import Board, Save
+from elaswave.launch.restarts.board import Save, SharedProgress
 from elaswave.launch.restarts.staged_files import StagedFile, hidden_beside, target_of
 from elaswave.launch.restarts.worker.resume_watch import ResumeWatch
 from elaswave.launch.unedited import marks
@@ -38,7 +38,7 @@ ATOMIC_SAVE = Patch(
 class Saver:
     """The saves of one worker, and of processes that it forks; only rank 0 has a `watch`."""
 
-    def __init__(self, board: Board, rank: int, local_rank: int, watch: ResumeWatch | None) -> None:
+    def __init__(self, board: SharedProgress, rank: int, local_rank: int, watch: ResumeWatch | None) -> None:
         self._board = board
         self._rank = rank
         self._local_rank = local_rank

@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
-from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.restarts.worker.resume_watch import ResumeWatch
 from elaswave.launch.unedited import marks
 from elaswave.launch.worker.fingerprints import UNREADABLE, is_empty_step, parameters_of
@@ -37,7 +37,7 @@ class StepCounter:
     It runs in the first process of each node, so that the count outlives any node.
     """
 
-    def __init__(self, board: Board, watch: ResumeWatch | None) -> None:
+    def __init__(self, board: SharedProgress, watch: ResumeWatch | None) -> None:
         self._board = board
         self._watch = watch
         self._pid = os.getpid()

@@ -46,7 +46,7 @@ COUNT = "num_batches_tracked"
 RUNNING = ("running_mean", "running_var", COUNT)  # the buffers of torch's norm layers
 
 
-class Turn(NamedTuple):
+class AccumulationIndex(NamedTuple):
     """The place of a batch among those that its rank has in a step."""
 
     number: int
@@ -106,7 +106,7 @@ class Buffers:
         trained: Sequence[nn.Parameter],
         rules: Mapping[str, str],
         derived: Sequence[nn.Parameter] = (),
-        turn_of: Callable[[int], Turn | None] | None = None,
+        turn_of: Callable[[int], AccumulationIndex | None] | None = None,
     ) -> None:
         """Sort the buffers by how a step combines its batches' changes, and record their present values.
 
@@ -442,7 +442,7 @@ class StatisticsOfFirstRank(Counts):
         return change
 
 
-def _decay_factor(norm: Any, count_before: torch.Tensor | int, turn: Turn) -> torch.Tensor:
+def _decay_factor(norm: Any, count_before: torch.Tensor | int, turn: AccumulationIndex) -> torch.Tensor:
     """Return the share of a batch's change to a norm layer's statistics that is left at the end of the step.
 
     Each later micro-batch of rank 0 decays that change. `turn` is the batch's index among these, and their number.

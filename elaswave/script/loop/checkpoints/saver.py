@@ -28,7 +28,7 @@ from elaswave.launch.worker import arrival
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
 from elaswave.script.legacy.older_runs import check_step_size
 from elaswave.script.loop.checkpoints.last_step import LastStep
@@ -214,7 +214,7 @@ def _origin_for(member: "Member", has_model: Callable[[Manifest], bool], damage_
     return folders.find_resumable(config, member.run_folder, differs, member.training_index, damage_of)
 
 
-def _has_model(manifest: Manifest, kept: Kept) -> bool:
+def _has_model(manifest: Manifest, kept: KeptObjects) -> bool:
     """Return whether a checkpoint has all parameters of the kept models, in the same shapes. It may have more."""
     shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
     return all(shapes.get(name) == shape for name, shape in kept.shapes().items())
@@ -228,7 +228,7 @@ class StateSaver:
         damage_of: checks a checkpoint that the run may resume from; it reads each only once.
     """
 
-    def __init__(self, member: "Member", kept: Kept, state: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, member: "Member", kept: KeptObjects, state: Callable[[], dict[str, Any]]) -> None:
         self._member = member
         self._checkpoints = member.checkpoints
         self._kept = kept

@@ -19,7 +19,7 @@ from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.verdict import FEW_ELEMENTS, outvoted
 from elaswave.errors import Differs, NotElastic, WorkersDiffer
 from elaswave.script.data.batches import Batches
-from elaswave.script.kept import LOOSE, Kept
+from elaswave.script.kept import LOOSE, KeptObjects
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.membership.workers import DIFFERS, ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
@@ -41,7 +41,7 @@ class StateComparison:
 
     _buffers: Buffers  # of the present loop
 
-    def __init__(self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus) -> None:
+    def __init__(self, member: Member, kept: KeptObjects, workers: ActiveWorkers, status: LoopStatus) -> None:
         self._member = member
         self._kept = kept
         self._workers = workers
@@ -247,6 +247,6 @@ class StateComparison:
 
 
 def _readable(key: str) -> str:
-    """Return a parameter's name for messages, given its key in `Kept.named_parameters`."""
+    """Return a parameter's name for messages, given its key in `KeptObjects.named_parameters`."""
     kind, _, name = key.partition(".")
     return f"parameter {int(name) + 1} that belongs to no kept model" if kind == LOOSE else name

@@ -7,7 +7,7 @@ from elaswave.base.log import Notices
 from elaswave.config import Numerics
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.streams import ShardedStream
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.variables.changes import format_paths
@@ -39,7 +39,7 @@ class Hints:
 
     expects_own_buffers: ClassVar[bool] = False  # the script has told DDP not to broadcast its buffers
 
-    def __init__(self, kept: Kept, script: Script, status: LoopStatus) -> None:
+    def __init__(self, kept: KeptObjects, script: Script, status: LoopStatus) -> None:
         self._kept = kept
         self._script = script
         self._status = status

@@ -30,9 +30,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device_copies import PendingRead
+from elaswave.core.recheck.checker import CorruptionChecker, CorruptionResponse, RecomputedBatch
 from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
-from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check, checks_of_newcomers, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, unchecked
 from elaswave.launch.worker.exit_report import this_worker
@@ -75,7 +75,7 @@ class Rechecks:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.referee = Referee(loop.member)
+        self.referee = CorruptionChecker(loop.member)
         self.pending: list[Recheck] = []
         self.num_compared = 0
         self.allows_single_checker: Callable[[], bool] = lambda: False
@@ -309,7 +309,7 @@ class Rechecks:
 
     # -- the results of all workers: each method returns a ruling if the pass can't go on as it is ---------------
 
-    def review_weights(self, states: Sequence[Mapping[str, Any]]) -> Ruling | None:
+    def review_weights(self, states: Sequence[Mapping[str, Any]]) -> CorruptionResponse | None:
         """Compare the hashes of all workers' weights, and return the action to take if they show data corruption.
 
         Returns None otherwise. `states` are the reports of `StateComparison`.
@@ -335,7 +335,7 @@ class Rechecks:
         """
         return sum(number is not None for number in failed_checks) == 1 and self.reviews_determinism
 
-    def review_determinism(self, failed_checks: Sequence[int | None]) -> Ruling | None:
+    def review_determinism(self, failed_checks: Sequence[int | None]) -> CorruptionResponse | None:
         """Make all workers recompute a batch that has given two different gradients on just one of them.
 
         Returns that decision, or None unless `doubts_processor` holds, which also explains `failed_checks`.
@@ -348,7 +348,7 @@ class Rechecks:
         # Exactly one entry is not None, and `max` picks it.
         return self.referee.set_inquiry(workers, max(number or 0 for number in failed_checks))
 
-    def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> Ruling | None:
+    def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> CorruptionResponse | None:
         """Compare the gradient hashes of batches that two workers have computed, to detect silent data corruption.
 
         Returns the action to take (a ruling), or None if all is well. A mismatch starts an inquiry: all workers
@@ -387,7 +387,7 @@ class Rechecks:
         self._disputing_ids = loop.workers.ids
         return referee.set_inquiry(loop.workers, disputed)
 
-    def _evidence(self, digests: Sequence[int], team: int) -> Evidence:
+    def _evidence(self, digests: Sequence[int], team: int) -> RecomputedBatch:
         """Return this worker's evidence for an inquiry, in which all compute a disputed batch to find the faulty one.
 
         `digests` are those of its team's computations, the last one with logged operations. A team is one worker, or a
@@ -395,13 +395,13 @@ class Rechecks:
         """
         *repeated, logged = digests
         earlier = self._disputed_results if self._disputing_ids == self._loop.workers.ids else ()
-        return Evidence(earlier=earlier, repeated=repeated, log=self._log, logged=logged, team=str(team))
+        return RecomputedBatch(earlier=earlier, repeated=repeated, log=self._log, logged=logged, team=str(team))
 
     def audits_sums(self, reports: Sequence[Mapping[str, Any]]) -> bool:
         """Return whether the reduction of this pass's gradients is checked, which all workers must have asked for."""
         return all(report.get("audits_sums") for report in reports)
 
-    def review_sums(self, own_digests: SumDigests | None) -> Ruling | None:
+    def review_sums(self, own_digests: SumDigests | None) -> CorruptionResponse | None:
         """Verify the gradient all-reduce by comparing hashes among the workers; return the action if it was corrupt.
 
         `own_digests` is None if this step has no such check.
@@ -411,7 +411,7 @@ class Rechecks:
         finding = self.referee.compare_sums(self._loop.workers, own_digests)
         return None if finding is None else self._rule_on(finding, self.referee.share)
 
-    def _rule_on(self, finding: Finding, chance: float) -> Ruling:
+    def _rule_on(self, finding: Finding, chance: float) -> CorruptionResponse:
         """Return what the job is to do (the ruling) about a detected wrong result (the finding).
 
         `chance` is the probability that a step has the check that has led to the finding.

@@ -16,12 +16,12 @@ from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.collectives.passes import (
     CERTAIN,
-    Attempt,
     Call,
     Combine,
-    Knowledge,
+    KnownResults,
     Report,
     Result,
+    SpeculativeBatch,
     after_pass,
 )
 from elaswave.script.loop.collectives.stored_ranks import StoredRanks
@@ -61,7 +61,7 @@ class OpenBatch:
     has_begun: bool = False
     is_cut_short: bool = False
     is_between_rounds: bool = False
-    attempts: dict[RoundPosition, Attempt] = field(default_factory=dict)
+    attempts: dict[RoundPosition, SpeculativeBatch] = field(default_factory=dict)
 
 
 class BatchCollectives:
@@ -86,7 +86,7 @@ class BatchCollectives:
         self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
         self._stored_ranks = StoredRanks(loop.kept, loop.workers, loop.status)
         self._batch: OpenBatch | None = None
-        self._knowledge = dict[RoundPosition, Knowledge]()
+        self._knowledge = dict[RoundPosition, KnownResults]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number
         self._has_guessed_wrong = False  # in any pass
         self._is_repeated = False
@@ -184,7 +184,7 @@ class BatchCollectives:
         self._batch.is_cut_short = self.has_called
         return self.has_called
 
-    def begin_anew(self, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
+    def begin_anew(self, knowledge: Mapping[RoundPosition, KnownResults] | None = None) -> None:
         """Forget the recorded collective calls, as the step's batches are computed again.
 
         `knowledge` is what `review` has returned, if a wrong guess is the reason.
@@ -217,7 +217,7 @@ class BatchCollectives:
 
     def _doubt_results(self) -> None:
         """Mark all known results of collectives as uncertain, so that they serve only as guesses to be checked."""
-        self._knowledge = {place: Knowledge(known.results) for place, known in self._knowledge.items()}
+        self._knowledge = {place: KnownResults(known.results) for place, known in self._knowledge.items()}
 
     # -- a call ------------------------------------------------------------------------------------------------
 
@@ -245,7 +245,7 @@ class BatchCollectives:
         name = call.partition(" ")[0]
         round_number = -self._num_pauses if batch.is_between_rounds else batch.number // size
         place = RoundPosition(round_number, precedes_batch=not batch.has_begun)
-        attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
+        attempt = batch.attempts.setdefault(place, SpeculativeBatch(batch.number % size, size, KnownResults()))
         self._own_round_size = size
         self.has_called |= batch.has_begun
         while len(attempt.calls) == self._known(place).num_certain and self._can_exchange(batch, size):
@@ -269,7 +269,7 @@ class BatchCollectives:
         """
         while self._loop.ranks.are_several and not self._known(COUNTS).num_certain:
             if (values := self._exchange("counts", own_counts)) is not None:
-                self._knowledge[COUNTS] = Knowledge().with_result(Result("counts", values))
+                self._knowledge[COUNTS] = KnownResults().with_result(Result("counts", values))
         known = self._known(COUNTS)
         return [count for result in known.results[: known.num_certain] for part in result.values for count in part]
 
@@ -288,8 +288,8 @@ class BatchCollectives:
         """Whether the present batch is no part of the step, and only fills its last round."""
         return self._batch is not None and self._batch.number not in self._loop.assignment.all_batches
 
-    def _known(self, place: RoundPosition) -> Knowledge:
-        return self._knowledge.get(place, Knowledge())
+    def _known(self, place: RoundPosition) -> KnownResults:
+        return self._knowledge.get(place, KnownResults())
 
     def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
         """Return whether a collective in this micro-batch can really communicate now, so that no result is guessed.
@@ -349,7 +349,7 @@ class BatchCollectives:
         stored_ranks = self._stored_ranks.report(self._loop.assignment)
         return [size, self._has_script_called, has_guesses, stored_ranks, self._has_results]
 
-    def review(self, reports: Sequence[Any]) -> dict[RoundPosition, Knowledge] | None:
+    def review(self, reports: Sequence[Any]) -> dict[RoundPosition, KnownResults] | None:
         """Check the guessed results of the batches' collectives against the true values, given each worker's `report`.
 
         Results are guessed while there are fewer workers than ranks. Returns the results known so far if the batches
@@ -367,14 +367,14 @@ class BatchCollectives:
         self._has_guessed_wrong |= is_wrong
         if is_wrong or script_saw_guesses:
             return knowledge
-        self._knowledge |= {place: Knowledge(known.results) for place, known in knowledge.items()}
+        self._knowledge |= {place: KnownResults(known.results) for place, known in knowledge.items()}
         return None
 
     def _learn(self, size: int, are_of_script: bool) -> None:
         self.round_size = max(self.round_size, size)
         self._are_of_script |= are_of_script
 
-    def _gather_round_results(self) -> dict[RoundPosition, Knowledge]:
+    def _gather_round_results(self) -> dict[RoundPosition, KnownResults]:
         """All-gather the collective calls of all batches, and return their results by gradient accumulation substep.
 
         Each substep (round) also says how many of its results are certain. Collective.
@@ -388,7 +388,7 @@ class BatchCollectives:
             for of_worker in states.all_gather(loop.workers.group, own_calls, loop.member.device)
             for number, (calls, finished) in of_worker.items()
         }
-        knowledge = dict[RoundPosition, Knowledge]()
+        knowledge = dict[RoundPosition, KnownResults]()
         for first in loop.assignment.all_batches[:: self.round_size]:
             of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.round_size)]
             knowledge[RoundPosition(first // self.round_size)] = after_pass(of_round)

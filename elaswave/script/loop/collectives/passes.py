@@ -56,17 +56,17 @@ class Result(NamedTuple):
     values: Sequence[Any]
 
 
-class Knowledge(NamedTuple):
+class KnownResults(NamedTuple):
     """The results of a round's collectives. The first `num_certain` are certain, and the others serve as guesses."""
 
     results: Sequence[Result] = ()
     num_certain: int = 0
     is_final: bool = False
 
-    def with_result(self, result: Result) -> "Knowledge":
+    def with_result(self, result: Result) -> "KnownResults":
         """Return this knowledge with a certain result for the first collective that had none."""
         index = self.num_certain
-        return Knowledge([*self.results[:index], result, *self.results[index + 1 :]], num_certain=index + 1)
+        return KnownResults([*self.results[:index], result, *self.results[index + 1 :]], num_certain=index + 1)
 
 
 def copy_of(value: Any) -> Any:
@@ -85,7 +85,7 @@ def _layout_of(value: Any) -> list[Any]:
     return [(leaf.shape, leaf.dtype) for leaf in tree_leaves(value) if isinstance(leaf, torch.Tensor)]
 
 
-def after_pass(reports: Sequence[Report]) -> Knowledge:
+def after_pass(reports: Sequence[Report]) -> KnownResults:
     """Return the results of the collectives in one micro-batch per rank, from the inputs that each rank has recorded.
 
     The ranks ran one after another, with guessed results. A result is certain if all guesses before it were right on
@@ -97,9 +97,11 @@ def after_pass(reports: Sequence[Report]) -> Knowledge:
         _check_same_call(reports, index)
         guesses = {call.answer for call in calls} - {CERTAIN}
         if guesses and guesses != {_digest_of(results[index].values)}:
-            return Knowledge(results, index + 1)  # this call's inputs were right, but later ones follow a wrong guess
+            return KnownResults(
+                results, index + 1
+            )  # this call's inputs were right, but later ones follow a wrong guess
     _check_same_call(reports, len(results))
-    return Knowledge(results, len(results), is_final=all(report.finished for report in reports))
+    return KnownResults(results, len(results), is_final=all(report.finished for report in reports))
 
 
 def _check_same_call(reports: Sequence[Report], index: int) -> None:
@@ -117,10 +119,10 @@ class _Unanswered(BaseException):
     """Ends an attempt; no handler of the script may take it for an error."""
 
 
-class Attempt:
+class SpeculativeBatch:
     """One rank's batch in a pass, whose collectives are answered with known results or with guesses."""
 
-    def __init__(self, rank: int, ranks: int, knowledge: Knowledge) -> None:
+    def __init__(self, rank: int, ranks: int, knowledge: KnownResults) -> None:
         self._rank = rank
         self._ranks = ranks
         self.knowledge = knowledge

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.loop.steps.assignment import BatchAssignment
@@ -37,7 +37,7 @@ class _Comparison(Enum):
 class StoredRanks:
     """Compares the models' integers with the workers' ranks, once, in the first pass in which the script gathers."""
 
-    def __init__(self, kept: Kept, workers: ActiveWorkers, status: LoopStatus) -> None:
+    def __init__(self, kept: KeptObjects, workers: ActiveWorkers, status: LoopStatus) -> None:
         self._kept = kept
         self._workers = workers
         self._status = status

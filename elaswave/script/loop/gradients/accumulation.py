@@ -6,7 +6,7 @@ import torch
 
 from elaswave.core.member import Member
 from elaswave.errors import NotElastic, with_remedy
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.checks.hints import Hints
 from elaswave.script.loop.status import LoopStatus
 from elaswave.state.placeholders import is_sharded
@@ -28,7 +28,7 @@ class UnusedGradients:
     out a bad step, and is told what has happened.
     """
 
-    def __init__(self, member: Member, kept: Kept, status: LoopStatus, hints: Hints) -> None:
+    def __init__(self, member: Member, kept: KeptObjects, status: LoopStatus, hints: Hints) -> None:
         self._member = member
         self._kept = kept
         self._status = status

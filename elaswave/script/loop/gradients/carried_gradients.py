@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from elaswave.core.member import Member
-from elaswave.script.kept import Kept, clear_gradients
+from elaswave.script.kept import KeptObjects, clear_gradients
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.replay.replay import Replay
 
@@ -28,7 +28,7 @@ class CarriedGradients:
         is_on: the script has left the gradients of a step unused. Until then each step begins without any.
     """
 
-    def __init__(self, member: Member, kept: Kept, replay: Replay, status: LoopStatus) -> None:
+    def __init__(self, member: Member, kept: KeptObjects, replay: Replay, status: LoopStatus) -> None:
         self._member = member
         self._kept = kept
         self._replay = replay

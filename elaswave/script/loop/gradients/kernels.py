@@ -8,7 +8,7 @@ from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.member import Member
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.gradients.saved_scales import take_attention
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
@@ -38,7 +38,12 @@ class Kernels:
     """
 
     def __init__(
-        self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus, on_noise: Callable[[], None]
+        self,
+        member: Member,
+        kept: KeptObjects,
+        workers: ActiveWorkers,
+        status: LoopStatus,
+        on_noise: Callable[[], None],
     ) -> None:
         self._member = member
         self._kept = kept

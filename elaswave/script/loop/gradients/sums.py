@@ -23,7 +23,7 @@ from torch import nn
 from elaswave.base.device_copies import PendingRead
 from elaswave.config import Numerics
 from elaswave.errors import NotElastic
-from elaswave.script.kept import Kept, clear_gradients
+from elaswave.script.kept import KeptObjects, clear_gradients
 from elaswave.script.loop.checks.data_flow import DataFlow, find_carried_state
 from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests, flat
@@ -48,7 +48,7 @@ class Gradients:
         carried_values: paths of the script's values that this batch has changed again the second time.
     """
 
-    def __init__(self, kept: Kept, numerics: Numerics) -> None:
+    def __init__(self, kept: KeptObjects, numerics: Numerics) -> None:
         self._kept = kept
         self.numerics = numerics
         self._is_narrowed = False

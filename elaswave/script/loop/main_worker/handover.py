@@ -36,7 +36,7 @@ class SuccessorRole:
     has_taken_over = False
 
 
-class Point(NamedTuple):
+class ScriptPosition(NamedTuple):
     """A place in a run of the script: after so many events of a line of the journal, the nth time at a call site."""
 
     line: int
@@ -58,7 +58,7 @@ class Request(NamedTuple):
     journal: Any
     events: str | None
     state: str
-    point: Point | None
+    point: ScriptPosition | None
 
 
 class Answer(NamedTuple):
@@ -126,7 +126,7 @@ class Handover:
         with contextlib.suppress(FileNotFoundError):
             if (name := (self.folder / NEWEST_FILE).read_text()) != known_name:
                 request = Request(*self.read(name))
-                return name, request._replace(point=request.point and Point(*request.point))
+                return name, request._replace(point=request.point and ScriptPosition(*request.point))
         return None
 
     def answer(self, name: str, answer: Answer) -> None:

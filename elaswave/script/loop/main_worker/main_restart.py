@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, NoReturn
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.waiting import Review
+from elaswave.core.waiting import WaitStatus
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.successor import NO_SUCCESSOR
@@ -117,7 +117,7 @@ class MainRestart:
         if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
             self._restart_sharded(loop)
 
-    def while_waiting(self, loop: "Loop", review: Review) -> None:
+    def while_waiting(self, loop: "Loop", review: WaitStatus) -> None:
         """Restart all workers if rank 0 has failed before the optimizer's step, and no replacement of it can join.
 
         So none of that rank's work is left out. `review` is the present state of the wait. Collective.

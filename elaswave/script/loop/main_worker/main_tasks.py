@@ -51,9 +51,9 @@ from elaswave.script.loop.main_worker.main_progress import (
 )
 from elaswave.script.loop.main_worker.main_restart import main_restart
 from elaswave.script.loop.main_worker.succession import as_successor, leader, points
-from elaswave.script.loop.membership.meeting import Meetings
+from elaswave.script.loop.membership.post_training_collectives import PostTrainingCollectives
 from elaswave.script.loop.steps.shared_batches import has_process_group
-from elaswave.script.replay.numbers import call_site_of
+from elaswave.script.replay.scalar_reads import call_site_of
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -115,7 +115,7 @@ class MainTasks:
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
         self._is_standing_in = False
         self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
-        self._meetings: Meetings | None = None  # since the last training
+        self._meetings: PostTrainingCollectives | None = None  # since the last training
         self._announcer = Announcer()
         # The agreement count and the number of workers before the last recovery during a wait for the main worker.
         self._before_recovery = -1, 0
@@ -397,10 +397,10 @@ class MainTasks:
         if waiting:
             self._announcer.announce(communicator, waiting, REACHED_TAG, reached)
 
-    def meetings(self, membership: InterimMembership) -> Meetings:
-        """Return the `Meetings` since the last training, which offer gathers, and barriers that do wait."""
+    def meetings(self, membership: InterimMembership) -> PostTrainingCollectives:
+        """Return the `PostTrainingCollectives` since the last training: gathers, and barriers that do wait."""
         if self._meetings is None or self._meetings.membership is not membership:
-            self._meetings = Meetings(membership, meanwhile=partial(self._on_meeting, membership))
+            self._meetings = PostTrainingCollectives(membership, meanwhile=partial(self._on_meeting, membership))
         return self._meetings
 
     def _on_meeting(self, membership: InterimMembership) -> None:

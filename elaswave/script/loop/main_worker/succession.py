@@ -32,7 +32,7 @@ from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.assigned import assigned
-from elaswave.script.loop.main_worker.handover import Answer, Handover, Point, Request, SuccessorRole
+from elaswave.script.loop.main_worker.handover import Answer, Handover, Request, ScriptPosition, SuccessorRole
 from elaswave.script.replay.replay import Replay
 
 if TYPE_CHECKING:
@@ -46,20 +46,20 @@ JOIN = Request(journal=None, events=None, state="", point=None)
 MISSED = "has not come to the place of the script at which the others wait for a main worker"
 
 
-class Points:
+class ScriptPositionCounter:
     """Names the places that the script passes, alike in a worker and in a replay."""
 
     def __init__(self) -> None:
         self._place = -1, -1
         self._times = Counter[str]()
 
-    def pass_site(self, replay: Replay, site: str) -> Point:
+    def pass_site(self, replay: Replay, site: str) -> ScriptPosition:
         """Count that the script passes a call site, and return a name for this visit that a replay gives it, too."""
         if (place := replay.place) != self._place:
             self._place = place
             self._times.clear()
         self._times[site] += 1
-        return Point(*place, site, self._times[site])
+        return ScriptPosition(*place, site, self._times[site])
 
 
 class Leader:
@@ -72,7 +72,9 @@ class Leader:
     def __init__(self) -> None:
         self.has_successor_ended = False
         self._handover: Handover | None = None
-        self._state: tuple[str, Point] | None = None  # the file and point of the state sent, while that is valid
+        self._state: tuple[str, ScriptPosition] | None = (
+            None  # the file and point of the state sent, while that is valid
+        )
         self._answered: tuple[tuple[int, int, bool], Answer] | None = None  # the last answer's place, and that answer
         self._has_invited = False
         self._is_busy = False
@@ -83,7 +85,7 @@ class Leader:
         self._state = None
         self._answered = None
 
-    def hand_over(self, loop: "Loop", point: Point) -> Answer | None:
+    def hand_over(self, loop: "Loop", point: ScriptPosition) -> Answer | None:
         """Send this survivor's state to the failed main worker's replacement, and wait while that runs main-only code.
 
         Returns the replacement's answer, or None if it can't take over here.
@@ -249,7 +251,7 @@ class Successor(SuccessorRole):
         while self.has_taken_over and self._loaded_state == self._request.state and replay.is_at_pending:
             replay.wait_for_more()
 
-    def pass_point(self, loop: "Loop", point: Point) -> None:
+    def pass_point(self, loop: "Loop", point: ScriptPosition) -> None:
         """Load the survivor's state and become the main worker, if the replay has reached the place where it was saved.
 
         The process then leaves the write sandbox, so that its files and logs are real.
@@ -302,7 +304,7 @@ class Successor(SuccessorRole):
             self._answer(has_ended=True)
 
 
-points = Points()
+points = ScriptPositionCounter()
 leader = Leader()
 as_successor = Successor()
 atexit.register(as_successor.tell_of_end)

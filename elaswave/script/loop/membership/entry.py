@@ -24,7 +24,7 @@ from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import generators_of
 from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
-from elaswave.script.loop.buffers.buffers import Buffers, Turn
+from elaswave.script.loop.buffers.buffers import AccumulationIndex, Buffers
 from elaswave.script.loop.checkpoints import saver, state
 from elaswave.script.loop.checkpoints.position import Position, position_for_script
 from elaswave.script.loop.gradients.saved_scales import take_scales
@@ -118,11 +118,15 @@ class LoopEntry:
         loop.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters(), turn_of)
         loop.checks.comparison.begin_loop(loop.buffers)
 
-    def _turn_of_first_rank(self, number: int) -> Turn | None:
+    def _turn_of_first_rank(self, number: int) -> AccumulationIndex | None:
         """Return the place of a batch among those of rank 0 in its step; None if it is another rank's."""
         assignment = self._loop.assignment
         numbers = assignment.all_batches[:: self._loop.status.kind.data_ranks]
-        return Turn(numbers.index(number), len(numbers)) if number in numbers and not assignment.piece else None
+        return (
+            AccumulationIndex(numbers.index(number), len(numbers))
+            if number in numbers and not assignment.piece
+            else None
+        )
 
     def _open_batches(self, batches_class: type[Batches], loader: Any) -> Batches:
         """Wrap a new loop's data loader for access to batches by position, in its framework's order."""

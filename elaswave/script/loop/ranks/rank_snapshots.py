@@ -27,7 +27,7 @@ from elaswave.base.files import write_file
 from elaswave.base.log import Notices, worker_log
 from elaswave.core.member import Member
 from elaswave.core.waiting import POLL_S
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.collectives.passes import copy_of
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.ranks.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
@@ -79,7 +79,7 @@ class SafePoint(NamedTuple):
     meeting: str
 
 
-class Pending(NamedTuple):
+class PendingSnapshot(NamedTuple):
     """What was sent and received at a meeting that not all may have come to.
 
     Attributes:
@@ -114,7 +114,7 @@ class RankSnapshots:
     def __init__(
         self,
         member: Member,
-        kept: Kept,
+        kept: KeptObjects,
         script: Script,
         replay: Replay,
         workers: ActiveWorkers,
@@ -137,7 +137,7 @@ class RankSnapshots:
         self._deleted_paths = OrderedDict[str, None]()  # among the differing ones, the oldest first
         self.for_checkpoint: dict[int, torch.Tensor] = {}
         self.held: dict[int, RankValues] = {}
-        self._pending: Pending | None = None
+        self._pending: PendingSnapshot | None = None
         self._members: list[int] = []  # the membership epoch and the number of workers, with which serials begin
         self._count = 0  # meetings with these members; the last part of a serial
         self._num_kept = -1  # the number of kept objects when `schedules` was made
@@ -193,7 +193,7 @@ class RankSnapshots:
         base = b"" if has_base else self._own.committed.encode()
         note = joined(self._samples.encode(), joined(base, capture.encode()))
         point = SafePoint([*self._members, self._count], [*self._replay.place], meeting)
-        self._pending = Pending(point, capture, note, self._ring, self._sender_ranks)
+        self._pending = PendingSnapshot(point, capture, note, self._ring, self._sender_ranks)
         return row_for(note, len(self._workers.ids))
 
     def receive(self, rows: Sequence[Row]) -> None:

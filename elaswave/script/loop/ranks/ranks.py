@@ -33,7 +33,7 @@ from elaswave.core.ending import exit_status, let_leave
 from elaswave.core.waiting import poll_peers, wait_alone
 from elaswave.errors import ConfigError, NotElastic, PeerLost
 from elaswave.launch.worker.arrival import launched_workers
-from elaswave.script.loop.collectives.steering import Steering
+from elaswave.script.loop.collectives.missing_rank_guard import MissingRankGuard
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 from elaswave.script.loop.main_worker.succession import leader
@@ -98,7 +98,7 @@ class Ranks:
         )
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop.member, loop.engine, loop.script, loop.replay, loop.workers, loop.status, self)
-        self.steering = Steering(loop.member, loop.replay, loop.status, loop.data, self)
+        self.steering = MissingRankGuard(loop.member, loop.replay, loop.status, loop.data, self)
         self.step_copies = StepCopies(loop.member, loop.kept, loop.replay, self)
         self.size = 0
         self.mode = Mode()

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.variables.script import Script
 from elaswave.state import states
 
@@ -14,7 +14,7 @@ from elaswave.state import states
 class Schedules:
     """The options of the kept optimizers, and the schedulers that are kept or that the script holds."""
 
-    def __init__(self, kept: Kept, script: Script) -> None:
+    def __init__(self, kept: KeptObjects, script: Script) -> None:
         self._kept = kept
         held = {path: part for reached in script.reachable_objects() for path, _, part in reached.parts()}
         candidates = held | {str(number): thing for number, thing in enumerate(kept.objects)}

@@ -45,7 +45,7 @@ UNREPEATABLE = "a worker has failed in step {step} of a sharded model, which the
 IS_NEEDED = "a collective needs the values of a worker that has failed outside of the steps of a sharded model"
 
 
-class Point(NamedTuple):
+class LastSafePoint(NamedTuple):
     """A worker's last safe point: its serial, the steps before it, and the rank that the worker was."""
 
     serial: Sequence[int]
@@ -100,7 +100,7 @@ class ShardedRanks:
         self.interruption: Interruption | None = None
         self.is_script_ahead = False
         self._has_ranks = False  # the present or last loop is a framework's, or over a prepared loader
-        self._point: Point | None = None
+        self._point: LastSafePoint | None = None
         self._boundary: StepBoundary | None = None  # where the job was at `_point`
         self._arriving: StepBoundary | None = None  # where the next safe point lies, provided that its step counts
         self._behind_step: tuple[Step, Capture] | None = None
@@ -185,7 +185,7 @@ class ShardedRanks:
         """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
         point = self._ranks.snapshots.point
         assert point is not None
-        self._point = Point(point.serial, boundary.step, boundary.worker_ids.index(self._workers.own_id))
+        self._point = LastSafePoint(point.serial, boundary.step, boundary.worker_ids.index(self._workers.own_id))
         self._boundary = boundary
 
     # -- between two steps -------------------------------------------------------------------------------------
@@ -212,7 +212,7 @@ class ShardedRanks:
         if not self.size:
             return
         rows, reported_points, trained, awaited = zip(*reports, strict=True)
-        points = [point and Point(*point) for point in reported_points]
+        points = [point and LastSafePoint(*point) for point in reported_points]
         newest = max(filter(None, points), default=None)
         if not self.are_complete:
             if len(reports) < self.size and newest is not None:

@@ -30,7 +30,7 @@ import torch
 from elaswave.base.device import CPU, never_used_memory
 from elaswave.base.log import worker_log
 from elaswave.core.member import Member
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.replay.replay import Replay
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class StepCopies:
         are_wanted: copies are to be made also if they are large.
     """
 
-    def __init__(self, member: Member, kept: Kept, replay: Replay, ranks: "Ranks") -> None:
+    def __init__(self, member: Member, kept: KeptObjects, replay: Replay, ranks: "Ranks") -> None:
         self._member = member
         self._kept = kept
         self._replay = replay

@@ -35,8 +35,8 @@ from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.once_store import OnceStore, Span
-from elaswave.script.replay.numbers import call_site_of
 from elaswave.script.replay.replay import Replay, ReplayKind
+from elaswave.script.replay.scalar_reads import call_site_of
 from elaswave.state import states
 
 ONCE_SEEDS = -5  # in place of a step: the random numbers that follow a kept result

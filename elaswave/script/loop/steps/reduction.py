@@ -9,7 +9,7 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.reports import Reports, maxima, sparse_rows
-from elaswave.core.recheck.referee import Ruling
+from elaswave.core.recheck.checker import CorruptionResponse
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
@@ -211,7 +211,7 @@ class Reduction:
                 self._step._begin_pass_anew(sums)
         return True
 
-    def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
+    def _is_overruled(self, sums: Sums, ruling: CorruptionResponse | None) -> bool:
         """Act on a decision (ruling) of the checks for data corruption, and restart the step's batches.
 
         Returns False if there is no such decision. If a worker fails before all know it, the others decide again.

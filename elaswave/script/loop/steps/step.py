@@ -26,7 +26,7 @@ from elaswave.script.assigned import assigned
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.loop.collectives.batch_collectives import RoundPosition
-from elaswave.script.loop.collectives.passes import Knowledge
+from elaswave.script.loop.collectives.passes import KnownResults
 from elaswave.script.loop.steps.pass_state import PassState
 from elaswave.script.loop.steps.reduction import Reduction
 from elaswave.script.loop.steps.round_hooks import RoundHooks
@@ -260,7 +260,7 @@ class Step(SharedBatches):
         self._pass.begin(sums)
         return sums
 
-    def _begin_pass_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
+    def _begin_pass_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, KnownResults] | None = None) -> None:
         """Discard the gradients and results of the step's batches so far, so that all are computed again.
 
         `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.

@@ -15,8 +15,8 @@ from torch import nn
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.lists import begins_with_ids
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Node, Scan, name_of_class
-from elaswave.script.variables.capture.quiet import QuietBranch
 from elaswave.script.variables.capture.records import PART, VALUE_BYTES_MAX, Change, text_of, texts_of
+from elaswave.script.variables.capture.unchanged_subtree import UnchangedSubtree
 from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SIMPLE_TYPES, base_of
 from elaswave.state.states import is_immutable
 
@@ -38,7 +38,7 @@ MODULE_TABLES = frozenset(vars(nn.Module())) - {"_modules", "_parameters", "_buf
 NO_PARTS: Any = ()
 
 
-class Holder(Node):
+class ContainerNode(Node):
     """The node for an object with attributes or entries, which it compares by their ids.
 
     It keeps immutable values alive, so that no other value gets their id.
@@ -75,7 +75,7 @@ class Holder(Node):
         self.children: dict[Any, Node] = {}
         self.costly: dict[Any, int] = {}
         self.hides_changes = False
-        self.branch: QuietBranch | None = None
+        self.branch: UnchangedSubtree | None = None
         self.patience = QUIET_SCANS
         self.quiet_from = self.born + (0 if self.born == BASELINE else QUIET_SCANS)
         self.all_names: list[str] = NO_PARTS
@@ -111,7 +111,7 @@ class Holder(Node):
 
     @property
     def is_flat(self) -> bool:
-        """Whether a `QuietBranch` can read the object's parts."""
+        """Whether a `UnchangedSubtree` can read the object's parts."""
         if self.base is None:
             return _has_only_dict(self.kind)
         return self.kind in (dict, list, tuple) and not (self.is_long or self.is_given_up)
@@ -136,7 +136,7 @@ class Holder(Node):
     def check(self, thing: Any, scan: Scan) -> None:
         """Compare a script's object with its last known attributes and entries, and report the changes to `scan`.
 
-        An object that has long been unchanged gets a `QuietBranch`, a cache that compares all below it in bulk.
+        An object that has long been unchanged gets a `UnchangedSubtree`, a cache that compares all below it in bulk.
         """
         if self.branch is not None:
             if scan.is_limited and self.branch.is_unchanged(thing, scan):
@@ -158,10 +158,10 @@ class Holder(Node):
                 self.patience = min(2 * self.patience, QUIET_SCANS_MAX)
             self.quiet_from = scan.number + self.patience
         elif is_candidate:
-            self.branch = QuietBranch(self)
+            self.branch = UnchangedSubtree(self)
 
     def wake(self) -> None:
-        """Invalidate the cached bulk comparison (`QuietBranch`) of this node and its ancestors; its children changed.
+        """Invalidate the cached `UnchangedSubtree` of this node and its ancestors; its children changed.
 
         Its object is still the same, so a quick comparison would not notice that.
         """

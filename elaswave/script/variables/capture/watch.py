@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
-from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Holder
+from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, ContainerNode
 from elaswave.script.variables.capture.leaves import Array, Generator, Members, Uncopied, is_readable
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Scan, TreePosition, Work
 from elaswave.script.variables.capture.records import Record
@@ -37,7 +37,7 @@ DEPTH_MAX = 64
 WORK_PER_NODE = 16
 BASELINE_NODES_MAX = 50_000  # the nearest ones
 NAMESPACES = (SimpleNamespace, Namespace, UserDict, UserList, nn.Module, LRScheduler)
-NODE_TYPES = {Verdict.PLAIN: Holder, Verdict.LARGE: Uncopied, Verdict.OPAQUE: Uncopied, Verdict.OF_PROCESS: None}
+NODE_TYPES = {Verdict.PLAIN: ContainerNode, Verdict.LARGE: Uncopied, Verdict.OPAQUE: Uncopied, Verdict.OF_PROCESS: None}
 
 
 def variables_among(roots: Roots) -> dict[str, Any]:
@@ -68,7 +68,7 @@ class Watch:
         self.kept: Collection[int] = ()
         self._is_selective = is_selective
         self._scans = 0
-        self._roots: dict[str, Holder] = {}
+        self._roots: dict[str, ContainerNode] = {}
         self._root_things: Roots = {}  # during a scan
         self.owners: dict[int, Node] = {}  # by id, the node of an object's first path
         self._beyond_limits: dict[str, None] = {}  # variables of which some parts have no nodes
@@ -96,7 +96,7 @@ class Watch:
             if name not in self._roots and self.owner_of(root, scan) is None:
                 is_old = name in old_roots or issubclass(type(root), ModuleType)  # an import does the same everywhere
                 born = BASELINE if is_old else scan.number
-                node = Holder(TreePosition(None, name, name, json.dumps(name)), root, born)
+                node = ContainerNode(TreePosition(None, name, name, json.dumps(name)), root, born)
                 node.is_lasting = True
                 self._roots[name] = self.owners[id(root)] = node
                 node.begin(root, scan)
@@ -160,7 +160,7 @@ class Watch:
             node = nodes.pop()
             if node.path in records and records[node.path].is_alias == isinstance(node, Alias):
                 paths.add(node.path)
-            if isinstance(node, Holder):
+            if isinstance(node, ContainerNode):
                 nodes += node.children.values()
                 for name in node.simple_values:
                     if (path := node.locate(name)[0]) in records:
@@ -249,15 +249,20 @@ class Watch:
             return
         is_outermost = holder.library_object is None and is_of_library(type(thing))
         node_type = NODE_TYPES[verdict_on(thing, self.kept)] if is_outermost else node_type_of(thing)
-        if is_outermost and node_type is not Holder and self._runs_loop(thing):
-            node_type = Holder
+        if is_outermost and node_type is not ContainerNode and self._runs_loop(thing):
+            node_type = ContainerNode
             role = Role.OTHER
         is_inner_watched = not (issubclass(type(thing), nn.Module) and self._is_plain_library_module(thing))
         if node_type is None or (not is_inner_watched and holder.step == "_modules"):
             return
         place = TreePosition(holder, step, *holder.locate(step))
         scan.work.amount += WORK_PER_NODE
-        if node_type in (Holder, Members) and not is_baseline and scan.is_limited and _costs_too_much(part, scan):
+        if (
+            node_type in (ContainerNode, Members)
+            and not is_baseline
+            and scan.is_limited
+            and _costs_too_much(part, scan)
+        ):
             skipped = holder.children[step] = Node(place, thing, born)
             skipped.leave_out(scan)
             return
@@ -265,7 +270,7 @@ class Watch:
         node.is_lasting |= scan.dropped_lasting.get(node.path) == id(thing) and node_type is not Array
         if role is not Role.OTHER:
             node.library_object = node if is_outermost else holder.library_object
-        if isinstance(node, Holder):
+        if isinstance(node, ContainerNode):
             node.begin(thing, scan, is_inner_watched=is_inner_watched)
         else:
             node.begin(thing, scan)
@@ -331,14 +336,14 @@ def _outermost(roots: Iterable[Node], is_wanted: Callable[[Node], bool]) -> list
             continue
         if is_wanted(node):
             matches.append(node)
-        elif isinstance(node, Holder):
+        elif isinstance(node, ContainerNode):
             nodes += node.children.values()
     return matches
 
 
 def _is_made_by_library(node: Node) -> bool:
     """Return whether a node is a library's object of the baseline, or an unchanged long container of such."""
-    if isinstance(node, Holder) and node.is_long and node.children and not node.is_recorded:
+    if isinstance(node, ContainerNode) and node.is_long and node.children and not node.is_recorded:
         return all(map(_is_made_by_library, node.children.values()))
     return node.library_object is node and node.born == BASELINE
 
@@ -375,7 +380,7 @@ def node_type_of(thing: Any) -> type[Node] | None:
     if node_type is Generator and any(thing is generator for generator in rng_resharding.GLOBAL_GENERATORS):
         return None
     if issubclass(type(thing), type):
-        return Holder if is_of_script(module_of(thing)) and not issubclass(thing, Enum) else None
+        return ContainerNode if is_of_script(module_of(thing)) and not issubclass(thing, Enum) else None
     return node_type
 
 
@@ -391,4 +396,4 @@ def _node_type_for(kind: type) -> type[Node] | None:
     if issubclass(kind, torch.optim.Optimizer) or objects.is_elaswave_class(kind):
         return None
     is_filled_by_script = issubclass(kind, (*CONTAINERS, *NAMESPACES)) or is_of_script(module_of(kind))
-    return Holder if is_filled_by_script or is_of_library(kind) else None
+    return ContainerNode if is_filled_by_script or is_of_library(kind) else None

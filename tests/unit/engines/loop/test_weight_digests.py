@@ -6,7 +6,7 @@ from torch import nn
 from elaswave.base.device_copies import fetch_all
 from elaswave.engines.loop import weight_digests
 from elaswave.engines.loop.weight_digests import ELEMENTS_MIN, NUM_SLICES, WeightDigests
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.state.numerics import digests
 
 
@@ -14,7 +14,7 @@ class Training:
     def __init__(self) -> None:
         self.model = nn.Sequential(nn.Linear(513, ELEMENTS_MIN // 512, bias=False).bfloat16(), nn.Linear(4, 4))
         self.frozen = self.model[0].weight.requires_grad_(False)
-        self.kept = Kept()
+        self.kept = KeptObjects()
         self.kept.add(self.model)
         self.digests = WeightDigests(fetch_all)
         self.step = 0
@@ -59,7 +59,7 @@ def test_usual_changes_show_in_their_step(change, warnings: list[str]):
     for _ in range(3):
         before = training.commit()
         change(training.model)
-        fresh = Kept()
+        fresh = KeptObjects()
         fresh.add(training.model)
         assert before != training.commit() == fresh.digest()
     assert not warnings

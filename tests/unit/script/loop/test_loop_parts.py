@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 from elaswave.config import Numerics
 from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Batches
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.gradients.sums import Gradients
 from elaswave.script.loop.steps.shared_batches import NoCommunication, has_process_group
 from elaswave.state.numerics.scales import BOUND
@@ -177,7 +177,7 @@ def test_a_script_may_leave_its_loops_as_it_likes_and_nests_none(capsys):
 
 def test_gradients_that_differ_when_a_batch_is_computed_again_are_refused_by_name():
     net = nn.Linear(2, 1)
-    (kept := Kept()).add(net)
+    (kept := KeptObjects()).add(net)
     gradients = Gradients(kept, Numerics.EXACT)
     gradients.open()
     for done in (gradients.remember_first_computation, gradients.compare_computations):
@@ -228,7 +228,7 @@ def test_embeddings_with_max_norm_train_as_in_plain_torch():
 
 def test_a_newcomer_has_the_scales_of_the_others_when_a_parameter_is_thawed():
     def begun():
-        kept = Kept()
+        kept = KeptObjects()
         kept.add(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1)))
         kept.modules[0][0].requires_grad_(False)
         return kept, Gradients(kept, Numerics.EXACT)
@@ -246,7 +246,7 @@ def test_a_worker_that_has_loaded_a_checkpoint_tells_the_rate_of_the_start():
     """Or else it could not take the place of one that was there from the first step."""
     told = []
     for steps in (0, 3):
-        net, kept = nn.Linear(2, 2), Kept()
+        net, kept = nn.Linear(2, 2), KeptObjects()
         optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
         for _ in range(steps):

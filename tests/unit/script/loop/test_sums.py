@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from elaswave.config import Numerics
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.gradients.sums import Gradients
 
 ALONE = SimpleNamespace(size=1, rank=0)
@@ -19,7 +19,7 @@ def mean_of(
     """The gradient of a step, once the scales are known."""
     model = nn.Module()
     model.weight = parameter
-    (kept := Kept()).add(model)
+    (kept := KeptObjects()).add(model)
     sums = Gradients(kept, numerics).open()
     for _ in range(2):
         sums.begin()
@@ -73,7 +73,7 @@ def test_compact_sums_find_what_would_overflow():
     """The largest gradients that are accepted, in all batches of a step, and the next larger ones."""
     model, batches = nn.Module(), 64
     model.weight = nn.Parameter(torch.zeros(2))
-    (kept := Kept()).add(model)
+    (kept := KeptObjects()).add(model)
     sums, bound = Gradients(kept, Numerics.COMPACT).open(), torch.tensor(1.0)
     for largest, fits in ((bound.nextafter(torch.tensor(0.0)), True), (bound, False)):
         sums.begin(batches)

@@ -662,7 +662,9 @@ def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch)
             rank.script.losses.clear()
             rank.script.losses[step] = torch.tensor(float(number))
         note = neighbour_notes.joined(b"", neighbour_notes.joined(b"", neighbour.send()))
-        snapshots._pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
+        snapshots._pending = rank_snapshots.PendingSnapshot(
+            None, own.values.capture(), b"", ring, [1], [True, True], {1: note}
+        )
         snapshots.commit()
     assert snapshots.differing == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
 

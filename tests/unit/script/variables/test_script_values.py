@@ -24,7 +24,7 @@ from torch.utils.data import TensorDataset
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
-from elaswave.script.kept import Kept
+from elaswave.script.kept import KeptObjects
 from elaswave.script.variables.changes import Changes, differing_columns, format_paths
 from elaswave.script.variables.script import Script
 from elaswave.script.variables.undo import Undo
@@ -218,7 +218,7 @@ def test_a_digest_tells_whether_data_has_changed():
 
 
 def test_an_object_without_a_state_is_kept_by_its_attributes():
-    kept, game = Kept(), SimpleNamespace(score=3, board=torch.ones(2), lock=threading.Lock())
+    kept, game = KeptObjects(), SimpleNamespace(score=3, board=torch.ones(2), lock=threading.Lock())
     assert kept.add(game)
     (state,) = sent(kept.states())
     assert state.keys() == {"score", "board"}
@@ -231,7 +231,7 @@ def test_an_object_without_a_state_is_kept_by_its_attributes():
 
 
 def test_a_parameter_group_that_the_script_holds_stays_that_of_its_optimizer():
-    kept, optimizer = Kept(), torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=0.1)
+    kept, optimizer = KeptObjects(), torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=0.1)
     kept.add(optimizer)
     state, group = sent(kept.states()), optimizer.param_groups[0]
     group["lr"] = 0.5
@@ -250,7 +250,7 @@ class Wrapper(torch.optim.Optimizer):
 
 
 def test_a_wrapper_of_a_kept_optimizer_is_read_only_if_it_adds_to_the_state():
-    kept, inner, other = Kept(), *(torch.optim.Adam(nn.Linear(1, 1).parameters()) for _ in range(2))
+    kept, inner, other = KeptObjects(), *(torch.optim.Adam(nn.Linear(1, 1).parameters()) for _ in range(2))
     kept.add(inner)
     held = SimpleNamespace(plain=Wrapper(inner), counting=Wrapper(inner, count=1), of_other=Wrapper(other))
     script = Script(ScriptState.SHARE, Changes(ScriptState.SHARE), kept, Recorder())

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.checkpoint_parts import check_whole, checkpoints_in, part_of, slot
 
-from elaswave.core.checkpoint_fates import PartReport, PartState, SaveReport, decide
+from elaswave.core.checkpoint_outcomes import PartReport, PartState, SaveReport, decide
 from elaswave.core.checkpoint_writer import OPEN_MAX
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.state.checkpoint import folders, storage, tensors

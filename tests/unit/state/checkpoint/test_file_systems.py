@@ -178,7 +178,7 @@ def test_a_live_owner_keeps_the_folder_or_says_that_it_cannot(mount: Path, limit
     monkeypatch.setattr(log, "log", lambda *told: (warnings.append(told), has_warned.set()))
     client = SoloClient()
     client.join(address={})
-    owner = ownership.Ownership(client, "first")
+    owner = ownership.CheckpointLeases(client, "first")
     monkeypatch.setattr(owner, "_pids", list)
     owner.add_folder(mount)
     owner.acquire(waits=True)

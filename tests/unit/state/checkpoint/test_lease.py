@@ -93,7 +93,7 @@ def test_storage_that_stalls_holds_up_neither_the_start_nor_a_step_nor_the_end(t
     monkeypatch.setattr(ownership, "STORAGE_TIMEOUT_S", 0.01)
     client = SoloClient()
     client.join(address={})
-    owner = ownership.Ownership(client, "run")
+    owner = ownership.CheckpointLeases(client, "run")
     owner.add_folder(tmp_path)
     owner.acquire(waits=True)
     owner.check()

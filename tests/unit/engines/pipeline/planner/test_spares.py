@@ -7,15 +7,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.core.choice import Choice, Outlook, decide, finish_times_s
+from elaswave.core.choice import Choice, RecoveryEstimates, decide, finish_times_s
 
-LOST = Outlook(
+LOST = RecoveryEstimates(
     steps_left=1000, arrival_s=60.0, step_full_s=1.0, step_now_s=math.inf, step_shrunk_s=1.25, shrink_s=0.2, admit_s=0.5
 )
 SLOW = dataclasses.replace(LOST, step_now_s=1.5)
 
 
-def choice(outlook: Outlook, **changes: float) -> Choice:
+def choice(outlook: RecoveryEstimates, **changes: float) -> Choice:
     return decide(dataclasses.replace(outlook, **changes))[0]
 
 
@@ -60,7 +60,7 @@ times = st.floats(0, 1e4)
 
 @given(st.integers(0, 5000), times, st.floats(1, 5), st.floats(1, 5), times, times)
 def test_what_never_comes_is_not_waited_for(steps, arrival, now, shrunk, shrink, admit):
-    outlook = Outlook(
+    outlook = RecoveryEstimates(
         steps_left=steps,
         arrival_s=arrival,
         step_full_s=1.0,

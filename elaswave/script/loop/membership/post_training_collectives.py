@@ -22,7 +22,7 @@ TAGS_PER_TRAINING = 1 << 20
 NUM_TAGS = 1 << 32
 
 
-class Meetings:
+class PostTrainingCollectives:
     """The barriers and gathers between two trainings, of which `count` have begun.
 
     `meanwhile` is called again and again while a worker waits in one.

@@ -57,7 +57,7 @@ def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -
     return None if may_resume or (has_trained and not may_be_nccl_error) or report.has_finished else report
 
 
-class Probation:
+class EarlyFailureWatch:
     """Tracks whether a job is still in its first two steps, and keeps its first failure there.
 
     Create it before the workers have trained.

@@ -32,7 +32,7 @@ class Level(NamedTuple):
     others: list[Node]
 
 
-class QuietBranch:
+class UnchangedSubtree:
     """What the nodes below a holder know, arranged by level for a quick comparison.
 
     It is void as soon as one of these nodes gets other children.

@@ -46,7 +46,7 @@ class SaveReport(NamedTuple):
     parts: Sequence[Sequence[Any]] = ()  # each a `PartReport`
 
 
-class Fates(NamedTuple):
+class CheckpointOutcomes(NamedTuple):
     """What all members conclude from their reports about the checkpoints under way.
 
     Attributes:
@@ -72,7 +72,7 @@ class Fates(NamedTuple):
         return not (self.is_writing or self.open_steps)
 
 
-def decide(rows: Sequence[Sequence[Any]]) -> Fates:
+def decide(rows: Sequence[Sequence[Any]]) -> CheckpointOutcomes:
     """Decide what has become of each checkpoint, from the `SaveReport` of each member.
 
     A checkpoint stays open while a part is being written or published. It is ready to be published once all its parts
@@ -99,7 +99,9 @@ def decide(rows: Sequence[Sequence[Any]]) -> Fates:
             open_steps.add(step)
     interrupted_step = max(report.interrupted_step for report in reports)
     is_lost = interrupted_step > saved_step and not (is_writing or open_steps)
-    return Fates(saved_step, frozenset(open_steps), ready, failed, interrupted_step if is_lost else 0, is_writing)
+    return CheckpointOutcomes(
+        saved_step, frozenset(open_steps), ready, failed, interrupted_step if is_lost else 0, is_writing
+    )
 
 
 def _whole_attempt(parts: Sequence[PartReport]) -> list[PartReport]:

@@ -15,15 +15,15 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.base.topology import View
 from elaswave.errors import ElasWaveError, Fenced, LaunchError
+from elaswave.launch.agent.early_failures import EarlyFailureWatch
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
-from elaswave.launch.agent.probation import Probation
 from elaswave.launch.agent.spares import Spares
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import FALLBACK, OWN_PROCESSES, RANKS_PENDING, UNPATCHED, free_port, is_switched_on
 from elaswave.launch.restarts.agent import rounds
 from elaswave.launch.restarts.agent.peers import NoPeers, Peers, announcements_in
-from elaswave.launch.restarts.agent.rounds import Announcement, Nodes, ProcessLoss, RoundPhase
+from elaswave.launch.restarts.agent.rounds import Announcement, FailedProcess, Nodes, RoundPhase
 from elaswave.launch.restarts.agent.script_steps import ScriptSteps
 from elaswave.launch.restarts.agent.standstill import HangWatch
 from elaswave.launch.restarts.policy import SAME_ERRORS_MAX, Action, RestartHistory, decide, error_kind_of, shell_status
@@ -43,7 +43,7 @@ NOT_AGAIN = f"{FALLBACK}=0 forbids to run it as under torchrun"
 EXIT_TOO_FEW_NODES = os.EX_UNAVAILABLE  # the same command can go on when the machines are back
 
 
-class RoundRunner:
+class RestartCoordinator:
     """Stops and starts the processes of this node together; the first round runs already.
 
     `on_fallback` is called when the script is to begin again as under torchrun.
@@ -69,7 +69,7 @@ class RoundRunner:
         self._steps = ScriptSteps(ranks, script)
         self._has_restarted = False
         self._has_fallen_back = False  # the script can't be elastic, and now runs as under torchrun
-        self.probation = Probation(ranks)
+        self.probation = EarlyFailureWatch(ranks)
         self._has_failed_probation = False
         self._is_initial_node = ranks.service.view is None  # a later node can't know how far the job has come
         self._may_create_job = False  # during a fallback, this node may create a job to replace the failed one
@@ -341,21 +341,21 @@ class RoundRunner:
             self._failure_report = None
             self._stop_round(failure)
 
-    def _first_failure_among(self, failures: dict[Rank, int]) -> ProcessLoss:
+    def _first_failure_among(self, failures: dict[Rank, int]) -> FailedProcess:
         """Return the failure that has probably caused the others, given exit codes by rank, and keep its report."""
         losses = {rank: self._loss_of(rank, exit_code) for rank, exit_code in failures.items()}
         first_rank = min(losses, key=lambda rank: losses[rank].order)
         self._failure_report = self._ranks.exit_report(first_rank)
         return losses[first_rank]
 
-    def _loss_of(self, rank: Rank, exit_code: int) -> ProcessLoss:
+    def _loss_of(self, rank: Rank, exit_code: int) -> FailedProcess:
         """Describe the failure of a rank's process in the form that is announced to the other nodes."""
-        loss = ProcessLoss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
+        loss = FailedProcess(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
         if (report := self._ranks.exit_report(rank)) is None:
             return replace(loss, is_out_of_memory=self._ranks.is_out_of_memory(rank.process))
         return replace(loss, error=report.error[:ERROR_MAX], failed_at=report.failed_at)
 
-    def _stop_round(self, loss: ProcessLoss | None) -> None:
+    def _stop_round(self, loss: FailedProcess | None) -> None:
         """Begin a restart of all processes: announce it, and send SIGTERM to those of this node.
 
         A process that saves gets the signal afterwards. `loss` is the failure on this node; None if the cause lies
@@ -380,7 +380,7 @@ class RoundRunner:
         self._signal_processes(signal.SIGTERM)
         self._steps.tell_stop(ScriptEnd.RESTART, failed_t=self._time_of_failure(loss))
 
-    def _time_of_failure(self, loss: ProcessLoss | None) -> float | None:
+    def _time_of_failure(self, loss: FailedProcess | None) -> float | None:
         """Return the wall time at which a failure has stopped the training, for the run's events.
 
         Return None if the training has stood still before: a process hung or was stopped, or a node is gone.
@@ -523,7 +523,7 @@ class RoundRunner:
         self._restart_message = f"{self._restart_cause}; all processes began again{where}"
         return decision.delay_s
 
-    def _show_traceback(self, loss: ProcessLoss) -> None:
+    def _show_traceback(self, loss: FailedProcess) -> None:
         if self._failure_report is not None and self._failure_report.trace:
             self._ranks.error_printer.show(f"rank {loss.rank} (pid {loss.pid})", self._failure_report)
 
@@ -575,7 +575,7 @@ class RoundRunner:
         for rank in self._ranks:
             self._ranks.retire(rank)
 
-    def _fail(self, loss: ProcessLoss, why: str) -> NoReturn:
+    def _fail(self, loss: FailedProcess, why: str) -> NoReturn:
         """End the job on all nodes because of a process's failure (`loss`), and exit with the script's own status."""
         error = loss.error or f"{loss.how}: {why}"
         self._peers.end_job(error)

@@ -52,7 +52,7 @@ class StepDigests:
             self._digests[index] = digest
 
 
-class GoingBack:
+class CorruptionRollback:
     """One worker's part in a rollback; its methods are collective over the members that have the state.
 
     Attributes:

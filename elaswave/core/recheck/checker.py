@@ -34,16 +34,16 @@ from elaswave.communicator.reports import digest_sums, exchange
 from elaswave.core.member import Member
 from elaswave.core.recheck import schedule
 from elaswave.core.recheck.entry import are_checks_on, bar_device
-from elaswave.core.recheck.going_back import GoingBack, StepDigests
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Subject, WorkerProfile, describe, describe_second_fault
 from elaswave.core.recheck.operations import Difference, OperationLog
+from elaswave.core.recheck.rollback import CorruptionRollback, StepDigests
 from elaswave.core.recheck.search import Search, first_distance
 from elaswave.core.recheck.verdict import (
     Cause,
     Divergence,
+    RecomputeReport,
     Strikes,
-    Testimony,
     judge,
     judge_unproved,
     reference_of,
@@ -76,7 +76,7 @@ class Workers(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Docket:
+class CorruptionCheckState:
     """The state of the checks, the same on all members.
 
     Attributes:
@@ -101,7 +101,7 @@ class Docket:
         """Return whether some batch of this step must be computed twice, whatever the random schedule says."""
         return step in self.forced_steps or step in self.newcomers.values()
 
-    def forcing(self, step: int) -> "Docket":
+    def forcing(self, step: int) -> "CorruptionCheckState":
         """Return a copy in which this step must be checked, whatever the random schedule says.
 
         Earlier forced steps are dropped.
@@ -110,8 +110,8 @@ class Docket:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Evidence:
-    """This worker's results for the batch of an inquiry; see `Testimony`.
+class RecomputedBatch:
+    """This worker's results for the batch of an inquiry; see `RecomputeReport`.
 
     `logged` is the digest of the gradients that were computed while `log` recorded.
     """
@@ -124,7 +124,7 @@ class Evidence:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ruling:
+class CorruptionResponse:
     """The consequences of a verdict, the same on all workers.
 
     Attributes:
@@ -138,7 +138,7 @@ class Ruling:
     """
 
     epoch: int
-    docket: Docket
+    docket: CorruptionCheckState
     speaker: str
     finding: Finding | None = None
     suspect: WorkerProfile | None = None
@@ -149,18 +149,18 @@ class Ruling:
     checkpoint: str = ""
 
 
-class Referee:
+class CorruptionChecker:
     """Runs one worker's checks for silent data corruption.
 
-    A `Verdict` names the cause of a mismatch and the suspects. A `Finding` adds which result was wrong, and a `Ruling`
-    says what the job does about it.
+    A `Verdict` names the cause of a mismatch and the suspects. A `Finding` adds which result was wrong, and a
+    `CorruptionResponse` says what the job does about it.
     """
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self.going_back = GoingBack(member)
+        self.going_back = CorruptionRollback(member)
         # The state of the checks, the same on all members.
-        self.docket = Docket(expelled_in=self.going_back.expelled_in)
+        self.docket = CorruptionCheckState(expelled_in=self.going_back.expelled_in)
         self._joined_after = 0  # the last step that was committed without this worker
         self._is_late = False  # the others have trained before this worker joined
 
@@ -231,7 +231,7 @@ class Referee:
     def adopt_rulings(self, rulings: Sequence[Any]) -> None:
         """Take over the state of the corruption checks and of a rollback from another worker's `rulings_so_far`."""
         docket, search = rulings
-        self.docket = Docket(**docket)
+        self.docket = CorruptionCheckState(**docket)
         self.going_back.search = search and Search(**search)
 
     def state(self) -> list[Any]:
@@ -273,7 +273,7 @@ class Referee:
     # -- an inquiry --------------------------------------------------------------------------------------------
 
     def hold_inquiry(
-        self, workers: Workers, batch: int, evidence: Evidence | None, *, may_have_other_causes: bool
+        self, workers: Workers, batch: int, evidence: RecomputedBatch | None, *, may_have_other_causes: bool
     ) -> Finding | None:
         """Find out why workers got different gradients for a batch; None if they don't any more. Collective.
 
@@ -287,7 +287,7 @@ class Referee:
             own_row = [evidence.team, asdict(testimony)]
         # A team is the workers that compute one batch together; a testimony is one worker's digests of the batch.
         teams = grouped(
-            (team or facts["worker_id"], Testimony(**facts))
+            (team or facts["worker_id"], RecomputeReport(**facts))
             for team, facts in filter(None, workers.gather("testifies", own_row))
         )
         if not teams:
@@ -315,7 +315,7 @@ class Referee:
         )
 
     def _compare_operations(
-        self, workers: Workers, evidence: Evidence | None, witnesses: Sequence[str]
+        self, workers: Workers, evidence: RecomputedBatch | None, witnesses: Sequence[str]
     ) -> dict[str, Difference]:
         """Return, by worker id, how each worker's recorded operations differ from the reference. Collective.
 
@@ -336,10 +336,10 @@ class Referee:
             for worker_id, row in zip(workers.ids, rows, strict=True)
         }
 
-    def _own_testimony(self, evidence: Evidence, *, may_have_other_causes: bool) -> Testimony:
+    def _own_testimony(self, evidence: RecomputedBatch, *, may_have_other_causes: bool) -> RecomputeReport:
         """Return what this worker tells the others about a disputed batch: its digests, its machine, and its age."""
         member = self._member
-        return Testimony(
+        return RecomputeReport(
             worker_id=member.client.worker_id,
             may_have_other_causes=may_have_other_causes,
             seniority=self._joined_after + 1 if self._is_late else 0,
@@ -351,17 +351,19 @@ class Referee:
 
     # -- rulings: all workers prepare one together, which changes nothing yet ------------------------------------
 
-    def set_inquiry(self, workers: Workers, batch: int | None) -> Ruling:
+    def set_inquiry(self, workers: Workers, batch: int | None) -> CorruptionResponse:
         """Return a ruling that makes all workers repeat the disputed `batch`; with None, it ends such an inquiry."""
-        return Ruling(
+        return CorruptionResponse(
             epoch=self._member.entered_epoch, docket=replace(self.docket, inquiry=batch), speaker=workers.ids[0]
         )
 
-    def force_checks(self, workers: Workers, step: int) -> Ruling:
+    def force_checks(self, workers: Workers, step: int) -> CorruptionResponse:
         """Return the decision to recompute `step` with checks: each worker also computes a batch of another one."""
         return replace(self.set_inquiry(workers, None), docket=self.docket.forcing(step))
 
-    def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
+    def rule_on(
+        self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool
+    ) -> CorruptionResponse:
         """Decide what follows from a wrong result, with a rollback if earlier steps may be corrupted. Collective.
 
         Nothing changes until `enforce`. The lower the `chance_of_check` of a step, the further the rollback goes.
@@ -386,7 +388,7 @@ class Referee:
         checkpoint = self._agree_on_checkpoint(workers, ruling.speaker, search, distance)
         return replace(ruling, search=search, checkpoint=checkpoint)
 
-    def _describe(self, workers: Workers, finding: Finding) -> Ruling:
+    def _describe(self, workers: Workers, finding: Finding) -> CorruptionResponse:
         """Return what follows from a wrong result, with the user's message, but without a rollback. Collective.
 
         `finding` says which workers have computed a wrong result, and why. A second faulty processor soon after the
@@ -402,7 +404,7 @@ class Referee:
             message = describe_second_fault(finding, suspects[0], expelled_in)
         else:
             message = describe(finding, suspects, [*others.values()])
-        return Ruling(
+        return CorruptionResponse(
             epoch=self._member.entered_epoch,
             docket=_docket_after(self.docket, finding),
             speaker=next(iter(others), workers.ids[0]),
@@ -412,7 +414,7 @@ class Referee:
             ends_job=is_second or verdict.cause is Cause.UNDECIDED,
         )
 
-    def rule_on_weights(self, workers: Workers, digest: int) -> Ruling | None:
+    def rule_on_weights(self, workers: Workers, digest: int) -> CorruptionResponse | None:
         """Record the digest of the weights after the last step; in a rollback, compare it with the earlier one.
 
         A rollback repeats the steps that a faulty worker may have corrupted; `search` is its state.
@@ -437,7 +439,7 @@ class Referee:
     def _agree_on_checkpoint(self, workers: Workers, speaker: str, search: Search, distance: int = 0) -> str:
         """Let the worker `speaker` choose the checkpoint to roll back to, and return its choice on all. Collective.
 
-        See `GoingBack.older_checkpoint`.
+        See `CorruptionRollback.older_checkpoint`.
         """
         speaks = speaker == self._member.client.worker_id
         own_choice = self.going_back.older_checkpoint(search, distance) if speaks else ""
@@ -456,7 +458,7 @@ class Referee:
 
     # -- and enforce it ----------------------------------------------------------------------------------------
 
-    def enforce(self, workers: Workers, ruling: Ruling) -> None:
+    def enforce(self, workers: Workers, ruling: CorruptionResponse) -> None:
         """Carry out the workers' joint decision on a wrong result: tell the user, expel suspects, or roll back.
 
         If this returns, the training continues here, and the current pass is recomputed. Raises Differs or Faulty in
@@ -488,7 +490,7 @@ class Referee:
         if ruling.checkpoint:
             self.going_back.leave(removes_newer=speaks)
 
-    def _wait_for_all(self, workers: Workers, ruling: Ruling) -> None:
+    def _wait_for_all(self, workers: Workers, ruling: CorruptionResponse) -> None:
         """Wait until all workers have acted on a corrupted result (`ruling`) and finished their checkpoint writes.
 
         No worker may exit before that.
@@ -499,7 +501,7 @@ class Referee:
             with suppress(PeerLost):  # the next wait raises it again
                 workers.group.barrier()
 
-    def _record(self, ruling: Ruling) -> None:
+    def _record(self, ruling: CorruptionResponse) -> None:
         """Write an event about the corrupted result in `ruling`, if there is one; tell the user unless the job ends."""
         finding = ruling.finding
         if finding is None or ruling.suspect is None:
@@ -522,7 +524,7 @@ class Referee:
             tell_user(ruling.message)
 
 
-def _docket_after(docket: Docket, finding: Finding) -> Docket:
+def _docket_after(docket: CorruptionCheckState, finding: Finding) -> CorruptionCheckState:
     """Return the state of the checks for silent data corruption (the docket), updated for a detected mismatch.
 
     A transient mismatch counts as a strike against its suspect. Suspects that leave lose their strikes, and any other

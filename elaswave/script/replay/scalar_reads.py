@@ -44,7 +44,7 @@ DEVICE_MESHES = "torch.distributed.device_mesh"  # reads from tensors where this
 Noted = Mapping[str, list[Any]]  # values by call site, in the order in which they were given
 
 
-class Numbers:
+class ScalarReadReplay:
     """Notes the numbers that tensors give the script, or gives it the noted ones in a replay.
 
     Attributes:
@@ -134,11 +134,11 @@ def call_site_of(frame: FrameType | None) -> str:
     return f"{call_site:x}"
 
 
-_active: Numbers | None = None
+_active: ScalarReadReplay | None = None
 _is_installed = False
 
 
-def activate(numbers: Numbers | None) -> None:
+def activate(numbers: ScalarReadReplay | None) -> None:
     """Route the reads of all tensors, such as `item()`, through `numbers`; None ends that."""
     global _active, _is_installed
     _active = numbers
@@ -150,7 +150,7 @@ def activate(numbers: Numbers | None) -> None:
 
 
 def _intercepted(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method of `Tensor`, so that its calls go through the active `Numbers`."""
+    """Wrap a method of `Tensor`, so that its calls go through the active `ScalarReadReplay`."""
     warns_of_gradients = method.__name__ in ("__float__", "__int__")
 
     @wraps(method)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 FINISHED_TAG = 0x5A05
 
 
-class FinishLine:
+class FinalBarrier:
     """The barrier after the last step, which also detects members that leave the loop while others continue.
 
     Attributes:

@@ -47,7 +47,7 @@ RESUME_WITH_ALL = (
 
 
 @dataclass(slots=True)
-class Site:
+class CollectiveCallSite:
     """A place at which the script calls a collective outside of the work of a batch.
 
     Attributes:
@@ -64,7 +64,7 @@ class Site:
         return MAY_STEER.format(call=self.call, escape=self.escape)
 
 
-class Steering:
+class MissingRankGuard:
     """Tracks which of the script's collectives may affect the training, and so must not lack a rank.
 
     Attributes:
@@ -84,11 +84,15 @@ class Steering:
         self.finding = ""
         self.is_monitored: IsMonitored = lambda _: True
         self.monitors_metric_object = False
-        self._sites = dict[object, Site]()  # by call stack
+        self._sites = dict[object, CollectiveCallSite]()  # by call stack
         self._last_complete_step = 0
-        self._behind_training: Site | None = None  # a collective that lacked a rank when the training seemed over
+        self._behind_training: CollectiveCallSite | None = (
+            None  # a collective that lacked a rank when the training seemed over
+        )
 
-    def site_of(self, call: str, frame: FrameType | None, *, num_outputs: int, is_of_metric: bool) -> Site:
+    def site_of(
+        self, call: str, frame: FrameType | None, *, num_outputs: int, is_of_metric: bool
+    ) -> CollectiveCallSite:
         """Return the record of the place at which a frame calls a collective, made at the first call from there.
 
         The script's source is then analysed for whether it does more than log the result; see `first_escape`.
@@ -101,7 +105,9 @@ class Steering:
         key = call, is_monitored, *((id(caller.f_code), caller.f_lasti) for caller in stack_from(frame))
         if key in self._sites:
             return self._sites[key]
-        site = Site(call, framework_table("MESSAGES")["monitor"] if is_monitored else "a line that can't be read")
+        site = CollectiveCallSite(
+            call, framework_table("MESSAGES")["monitor"] if is_monitored else "a line that can't be read"
+        )
         if len(self._sites) >= SITES_MAX:
             return self._sites.setdefault(call, site)
         if frame is not None and not is_monitored:
@@ -109,7 +115,7 @@ class Steering:
                 site.escape = first_escape(frame, num_outputs=num_outputs, is_monitored=self.is_monitored)
         return self._sites.setdefault(key, site)
 
-    def note_true_values(self, site: Site, values: Collection[Any]) -> None:
+    def note_true_values(self, site: CollectiveCallSite, values: Collection[Any]) -> None:
         """Record whether the ranks give different values to a collective whose result may affect the training.
 
         They are compared only at the 1st, 2nd, 4th and so on visit, as that waits for a device.
@@ -119,7 +125,7 @@ class Steering:
             site.has_differed = True
             self.finding = self.finding or str(site)
 
-    def review_stand_in(self, site: Site, frame: FrameType | None, present: Collection[Any]) -> str:
+    def review_stand_in(self, site: CollectiveCallSite, frame: FrameType | None, present: Collection[Any]) -> str:
         """Check whether a collective's result may be computed without a failed rank, and return a warning or "".
 
         Raises NotElastic if the result may affect the training, as through early stopping, and the ranks' values may
@@ -152,7 +158,7 @@ class Steering:
         elif self._behind_training is not None:
             raise self._refusal(self._behind_training)
 
-    def _refusal(self, site: Site) -> NotElastic:
+    def _refusal(self, site: CollectiveCallSite) -> NotElastic:
         remedy = RESUME_WITH_ALL.format(size=self._status.kind.world_size, step=self._last_complete_step)
         return NotElastic("a collective", site.call, LACKS_RANK.format(escape=site.escape), remedy)
 
