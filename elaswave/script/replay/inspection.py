@@ -87,7 +87,7 @@ class Findings(NamedTuple):
     values: set[str]
 
 
-class Inspector:
+class SkippableStepFinder:
     """Scans the script's variables between steps, records which steps a replay can skip, and skips them in a replay.
 
     Attributes:

@@ -44,7 +44,7 @@ DEVICE_MESHES = "torch.distributed.device_mesh"  # reads from tensors where this
 Noted = Mapping[str, list[Any]]  # values by call site, in the order in which they were given
 
 
-class Numbers:
+class ScalarReadReplay:
     """Records the values that the script reads from tensors, or returns the recorded ones in a replay of earlier steps.
 
     Attributes:
@@ -139,11 +139,11 @@ def call_site_of(frame: FrameType | None) -> str:
     return f"{call_site:x}"
 
 
-_active: Numbers | None = None
+_active: ScalarReadReplay | None = None
 _is_installed = False
 
 
-def activate(numbers: Numbers | None) -> None:
+def activate(numbers: ScalarReadReplay | None) -> None:
     """Route the reads of all tensors, such as `item()`, through `numbers`; None ends that."""
     global _active, _is_installed
     _active = numbers
