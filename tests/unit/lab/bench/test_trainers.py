@@ -1,5 +1,6 @@
 """What a step takes is told by part, each count for the part entered last; and memory as this process has it."""
 
+import mmap
 import os
 import time
 from types import SimpleNamespace
@@ -80,9 +81,8 @@ def test_deepspeed_trains_the_same_global_batch():
 def test_memory_that_has_gone_counts_in_the_peak():
     forget_peak()
     before = now_bytes()
-    memory = bytearray(b"\1") * (64 * MIB)
-    assert now_bytes() >= before + 60 * MIB
-    del memory
+    with mmap.mmap(-1, 64 * MIB, mmap.MAP_PRIVATE | mmap.MAP_POPULATE):  # malloc might reuse what other tests freed
+        assert now_bytes() >= before + 60 * MIB
     assert peak_bytes() >= before + 60 * MIB
     assert now_bytes() < before + 30 * MIB
     forget_peak()
