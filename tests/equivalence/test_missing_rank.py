@@ -86,12 +86,12 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
     kills += [(0, "start", ranks[0], 0)]
     kills += [] if is_sharded else [(1, "batch", ranks[1], 0), (8, "save", 0, 0), (12, last, ranks[0], 0)]
     saving = "killed" if framework == "trainer" else "healthy"  # the other restarts although it has no checkpoints
-    settings = {"killed": "", "healthy": "", saving: "--checkpoint.every_steps=10 --checkpoint.keep=9"}
+    saves = "--checkpoint.every_steps=10 --checkpoint.keep=9"
+    settings = {"killed": "", "healthy": saves if is_sharded else "", saving: saves}  # sharded files record them
     run(case, tmp_path / "healthy", ELASWAVE_SETTINGS=settings["healthy"])
     story = run(case | {"kills": kills}, tmp_path / "killed", ELASWAVE_SETTINGS=settings["killed"])
     assert story.count("goes back to the checkpoint of step 12") == story.count("goes back") == 1 - is_sharded, story
     check_files(tmp_path, story)
-
     checkpoint = min((tmp_path / saving).rglob("step-00000010"))
     story = run(case, tmp_path / "resumed", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
     assert histories_in(tmp_path / "resumed") == histories_in(tmp_path / "healthy") != [], story
