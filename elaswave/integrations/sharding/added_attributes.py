@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Container
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NoReturn
 
 from elaswave.errors import NotElastic
@@ -25,7 +26,21 @@ class _Attribute:
 
 def add_attribute(kind: type, name: str, owners: Container[Any], value_of: Callable[[Any], Any]) -> None:
     """Add a computed attribute to a class, which only the `owners` have; an attribute of their own takes precedence."""
+    _hide_from_others(kind)
     setattr(kind, name, _Attribute(name, owners, value_of))
+
+
+@cache
+def _hide_from_others(kind: Any) -> None:
+    """Make `dir` list the added attributes only for their owners, as `torch.compile` reads every name that it lists."""
+    plain_dir = kind.__dir__
+
+    def names_of(instance: Any) -> list[str]:
+        added = (value for value in vars(kind).values() if isinstance(value, _Attribute))
+        lacking = {attribute.name for attribute in added if instance not in attribute.owners} - vars(instance).keys()
+        return [name for name in plain_dir(instance) if name not in lacking]
+
+    kind.__dir__ = names_of
 
 
 def refuse_call(name: str, _owner: Any = None) -> Callable[..., NoReturn]:

@@ -36,6 +36,7 @@ from elaswave.script.loop.main_worker.main_tasks import JointTask, main_tasks
 
 ZERO_ENGINE = Patch(
     name="zero-engine",
+    replaces=("torch.nn:Module.__dir__",),
     reads=("sys:_getframe",),
     reason=(
         "Scripts choose how to save by `distributed_type`, `is_deepspeed_enabled` and `is_deepspeed_zero3_enabled()`. "

@@ -35,7 +35,11 @@ from elaswave.integrations.sharding.added_attributes import add_attribute, refus
 
 ZERO_PARAMETERS = Patch(
     name="zero-parameters",
-    replaces=("torch.distributed.tensor:DTensor.__reduce_ex__",),
+    replaces=(
+        "torch.distributed.tensor:DTensor.__reduce_ex__",
+        "torch.distributed.tensor:DTensor.__dir__",
+        "torch.nn:Parameter.__dir__",
+    ),
     reason=(
         "Scripts and DeepSpeed's accessors recognise its parameters by attributes such as `ds_id`, which `DTensor` and "
         "`Parameter` get. `torch.save` would write a shard in place of a weight."

@@ -12,6 +12,7 @@ from torch import nn
 
 from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError
+from elaswave.integrations.sharding.added_attributes import add_attribute
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import blocks_of
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
@@ -240,6 +241,12 @@ def test_a_config_that_contradicts_the_arguments_is_refused(key, agrees, differs
 def test_zero_1_and_2_skip_overflows_unless_bf16_turns_that_off(stage, checks, in_bf16, skips):
     zero = read_zero({"zero_optimization": {"stage": stage}, "bf16": {"check_grad_overflow": checks}}).zero
     assert zero.skips_overflows(in_bf16=in_bf16) is skips
+
+
+def test_only_its_owner_lists_an_attribute_of_deepspeed():  # torch.compile reads all that `dir` lists
+    owner, other = (kind := type("Model", (nn.Module,), {}))(), kind()
+    add_attribute(kind, "ds_id", [owner], id)
+    assert {*dir(owner)} - {*dir(other)} == {"ds_id"}
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
