@@ -11,7 +11,7 @@ import mmap
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -48,7 +48,7 @@ def write_file(
         elif not is_supported(lambda: _link_unless_there(hidden, path)):
             _move_unless_there(hidden, path)
     except FileNotFoundError as error:
-        is_overtaken = error.filename in (hidden, str(hidden)) and path.exists()  # see `remove_unfinished`
+        is_overtaken = error.filename in (hidden, str(hidden)) and path.exists()  # see `removing_unfinished`
         if not is_overtaken:
             raise
     finally:
@@ -56,14 +56,26 @@ def write_file(
             hidden.unlink()
 
 
-def remove_unfinished(path: Path) -> None:
-    """Remove the hidden files that killed writers of `path` have left; call this when `path` has been written.
+@contextlib.contextmanager
+def removing_unfinished(path: Path) -> Iterator[None]:
+    """Remove the hidden files that killed writers of `path` have left, once the block has written `path`.
 
-    A writer that still runs loses its file, too. Its write then counts as overwritten by the one before this call.
+    Each block leaves a marker while it runs. Only a block that finds one lists the folder, which may be large.
+    A writer that still runs loses its file, too. Its write then counts as overwritten by this block's.
     """
-    for hidden in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 2 * RANDOM_BYTES}"):
-        with contextlib.suppress(OSError):
-            hidden.unlink()
+    marker = path.with_name(f".{path.name}.writing")
+    follows_another = marker.exists()
+    with contextlib.suppress(OSError):  # the block reports a folder that can't be written
+        marker.touch()
+    leftovers = [marker]
+    try:
+        yield
+        if follows_another:
+            leftovers = [*path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 2 * RANDOM_BYTES}"), marker]
+    finally:
+        for leftover in leftovers:
+            with contextlib.suppress(OSError):
+                leftover.unlink()
 
 
 def is_supported(operation: Callable[[], object]) -> bool:

@@ -1,6 +1,7 @@
 """The file with all that a training loop keeps, for `torch.load`; of sharded tensors it has only marks."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from elaswave.base.files import remove_unfinished
+from elaswave.base.files import removing_unfinished
 from elaswave.errors import ConfigError
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, remote, storage, uploads
@@ -58,11 +59,11 @@ def _is_interrupted_upload(final: Path) -> bool:
 
 def save(path: Path, value: Any) -> None:
     """Save a value as `torch.save` does, to a file that appears complete or not at all."""
-    if not folders.is_remote(path):
+    is_local = not folders.is_remote(path)
+    if is_local:
         path.parent.mkdir(parents=True, exist_ok=True)
-    folders.write_file(path, partial(torch.save, value))
-    if not folders.is_remote(path):
-        remove_unfinished(path)
+    with removing_unfinished(path) if is_local else nullcontext():
+        folders.write_file(path, partial(torch.save, value))
 
 
 def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:

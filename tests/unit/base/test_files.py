@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.base.files import write_file
+from elaswave.base.files import removing_unfinished, write_file
 from elaswave.state.checkpoint.kept_file import save
 
 
@@ -36,5 +36,6 @@ def test_writers_with_the_same_pid_do_not_mix_their_texts(tmp_path: Path, overwr
 
 def test_a_save_removes_the_files_of_other_writers_and_none_of_them_fails(tmp_path: Path):
     (tmp_path / ".a[1].backup").touch()
-    write_file(tmp_path / "a[1]", lambda hidden: (hidden.touch(), save(tmp_path / "a[1]", 7)), is_durable=True)
+    with removing_unfinished(path := tmp_path / "a[1]"):
+        write_file(path, lambda hidden: (hidden.touch(), save(path, 7)), is_durable=True)
     assert sorted(path.stat().st_size > 0 for path in tmp_path.iterdir()) == [False, True]
