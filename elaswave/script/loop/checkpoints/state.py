@@ -157,7 +157,9 @@ def script_state_of(loop: "Loop", *, at_safe_point: bool = False) -> dict[str, A
 def _whole_script_state(loop: "Loop", *, at_safe_point: bool) -> dict[str, Any]:
     """Return the checkpoint's entries about the script: its journal, its variables, and those of each rank."""
     ranks = loop.ranks
-    values = loop.checkpointing.last_step.values or loop.script.stored()
+    values = loop.checkpointing.last_step.values
+    if values is None:
+        values = loop.script.stored()
     is_ahead = ranks.sharded.is_script_ahead
     if (at_safe_point or is_ahead) and values is not None:
         of_ranks = {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths}
