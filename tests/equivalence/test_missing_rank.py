@@ -16,7 +16,7 @@ from support.torchrun_job import ROOT, run_to_end
 SCRIPT = str(ROOT / "tests/support/missing_rank_script.py")
 TIMEOUT_S = 150
 MISHAP = re.compile(
-    "as under torchrun|lack(?! what the steps)|goes on without|new worker has failed|diverged|only one rank"
+    "as under torchrun|lack(?! what the steps)|goes on without|new worker has failed|diverged|only one rank|exception,"
 )
 CALLS_MAX = 30_000  # and returns
 OF_PROCESS = re.compile(r"runtime|per_second|/|^(run|attempt)$")  # times, paths and names

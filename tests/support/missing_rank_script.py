@@ -20,7 +20,7 @@ import torch.distributed as dist
 from support.library import Meter
 from torch.utils.data import DataLoader
 
-CASE = SimpleNamespace(**json.loads(os.environ["CASE"]))
+CASE = SimpleNamespace(**json.loads(os.environ["CASE"]) | {"kills": None})  # a resumed run has other kills
 DEVICE = torch.device("pretend", 0) if hasattr(torch, "pretend") else None
 if DEVICE:  # snapshots travel behind the next step there
     import_module("support.window_kills")  # by an import statement, this script would count as a user of elaswave
@@ -31,7 +31,8 @@ EPOCHS = 3
 
 def die_once(step, place, rank=lambda: dist.get_rank()):
     marker = Path("runs/latest" * (place == "standby"), f"died in step {step} {place}")  # a standby is in a sandbox
-    calls = next((iter(range(kill[3])) for kill in CASE.kills if kill[:3] == [step, place, rank()]), None)
+    kills = json.loads(os.environ["CASE"])["kills"]
+    calls = next((iter(range(kill[3])) for kill in kills if kill[:3] == [step, place, rank()]), None)
     if calls is not None and (CASE.how == "error" or not marker.exists()):
         marker.touch()
         assert CASE.how != "error"

@@ -8,7 +8,7 @@ sent. All else is each worker's own, such as a time or the sum of its own losses
 import sys
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from types import FunctionType
+from types import FrameType, FunctionType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,6 +24,7 @@ from elaswave.launch.worker import successor
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
+from elaswave.script.variables.library_objects import has_variables_of_script
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng_resharding, state_copies, states
@@ -314,7 +315,8 @@ class Changes:
                 replaced.add(change.path)
             else:
                 unassigned_paths.append(change.path)
-                if self._setting is ScriptState.NAME or not _is_bookkeeping_of_library(change, value):
+                is_harmless = _is_bookkeeping_of_library(change, value) or _is_local_of_framework(value)
+                if self._setting is ScriptState.NAME or not is_harmless:
                     warned_of.append(change.path)
         if recorder is None:
             return
@@ -358,6 +360,12 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
     module = str((holder if type(holder) is FunctionType else type(holder)).__module__)
     is_of_library = module not in ("builtins", "types") and not objects.is_of_script(module)
     return is_of_library and not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
+
+
+def _is_local_of_framework(value: Value) -> bool:
+    """Return whether a value is a variable of a framework's running function, such as an error that it is handling."""
+    holder = value.holder and value.holder.thing
+    return type(holder) is FrameType and not has_variables_of_script(holder)
 
 
 def _is_longer(value: Value, length: int) -> bool:
