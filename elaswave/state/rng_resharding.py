@@ -46,7 +46,8 @@ class Streams:
 
     Attributes:
         on_reuse: None, unless an earlier release began the training. Then a site's further draws in one call of a layer
-            repeat its first, as they did from the start, and each of them calls this function.
+            repeat its first, as they did from the start, and each of them calls this function. So does a draw in
+            a layer's own recomputation, which that release may have got wrong.
     """
 
     def __init__(self, seed: int) -> None:
@@ -115,6 +116,8 @@ class Streams:
                     "calls one dropout several times, and recomputes it with a checkpoint of its own; "
                     "use training.activation_checkpointing instead, or a dropout for each call",
                 )
+            if self.on_reuse is not None:
+                self.on_reuse()
             return layer, site
         number = self._num_draws[layer, site] = self._num_draws.get((layer, site), 0) + 1
         if number > 1:

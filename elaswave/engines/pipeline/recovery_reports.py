@@ -116,7 +116,7 @@ def choose_masks(engine: "PipelineEngine", *, are_reused: bool) -> None:
     """Set whether a dropout that a layer calls twice reuses its mask, as in old runs; warn at the first reuse."""
     message = (
         "this training began with an earlier release, so a dropout that a layer calls several times keeps "
-        "reusing its mask; see docs/upgrading.md"
+        "reusing its mask, and one within a layer's own checkpoint may have had wrong masks; see docs/upgrading.md"
     )
     warn_once = cache(partial(engine.member.recorder.emit, Error, message=message, is_warning=True))
     engine.stage.streams.on_reuse = warn_once if are_reused else None
