@@ -65,8 +65,7 @@ def run(case: dict, folder: Path, workers: int = 0, **variables: str) -> dict:
         story = f"{folder.name}: {case}\n{job.output(agent)}"
     assert status == 0, story
     assert "as under torchrun" not in story, story
-    if "KILL_MARKER" in variables and case["framework"] != "accelerate" and not case["sharding"]:
-        assert "lacks the latest changes of its own work.own_sum" in story, story
+    assert workers or "own sum differs" not in story, story
     results = results_in(story, story)
     assert len(results["losses"]) == 2 * math.ceil(case["batches"] / case["workers"]), story
     return results

@@ -207,6 +207,8 @@ def with_accelerate(work):
 if __name__ == "__main__":
     work = Work()
     kept = globals()[f"with_{CASE.framework}"](work)  # stock torch may hang when it frees the wrapper of a model
+    if work.own_sum != sum(losses[dist.get_rank()] for losses in work.losses):
+        os.write(1, b"own sum differs\n")
     digest = hashlib.sha256(repr(work.losses).encode()).hexdigest()
     for key, value in {"rows": work.rows, "losses": work.losses, "digest": digest}.items():
         os.write(1, f"RESULT {key} = {json.dumps(value)};\n".encode())
