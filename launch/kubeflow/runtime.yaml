@@ -49,7 +49,7 @@ spec:
                     fsGroup: 1000 # the image's user, who has to write to the volume of the runs
                   containers:
                     - name: node
-                      image: registry.example/elaswave:0.4.0
+                      image: registry.example/elaswave:0.5.0
                       imagePullPolicy: IfNotPresent
                       workingDir: /runs # what the script saves is seen by all pods
                       env:

@@ -61,7 +61,7 @@ spec:
                 fsGroup: 1000 # the image's user, who has to write to the volume of the runs
               containers:
                 - name: worker
-                  image: registry.example/elaswave:0.4.0
+                  image: registry.example/elaswave:0.5.0
                   imagePullPolicy: IfNotPresent
                   args:
                     - --rdzv-backend=elaswave

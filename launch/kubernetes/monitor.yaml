@@ -22,7 +22,7 @@ spec:
         fsGroup: 1000 # the image's user
       containers:
         - name: monitor
-          image: registry.example/elaswave:0.4.0 # as in jobset.yaml
+          image: registry.example/elaswave:0.5.0 # as in jobset.yaml
           imagePullPolicy: IfNotPresent
           command: ["elaswave", "serve", "/runs/latest", "--patient", "--listen=0.0.0.0:9400"]
           ports:
