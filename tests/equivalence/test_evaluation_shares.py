@@ -16,8 +16,8 @@ WORKERS = 3
 slow = pytest.mark.slow
 
 
-def run(folder: Path, script: str, restarts: int = 100, *, fails: bool = False, **variables: str) -> str:
-    output = real_ranks.run(folder, script=script, workers=WORKERS, restarts=restarts, fails=fails, **variables)
+def run(folder: Path, script: str, restarts: int = 100, **variables: str) -> str:
+    output = real_ranks.run(folder, script=script, workers=WORKERS, restarts=restarts, **variables)
     assert (folder / "died").exists() == ("DIE" in variables), output
     return output
 

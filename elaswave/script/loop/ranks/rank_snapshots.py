@@ -482,11 +482,14 @@ class RankSnapshots:
         self.for_checkpoint = {}
         if at_safe_point and workers.is_first and missing:
             self._warn_of_partial_comparison(missing, self._own.compared_in_part())
-        for peer in range(workers.group.size):
-            if workers.is_first or peer == workers.group.rank:
-                own_part = {rank: as_tensor(data) for rank, data in of_ranks.items()}
-                part = own_part if peer == 0 else states.send_to(workers.group, own_part, peer, [0])
-                self.for_checkpoint |= part if workers.is_first else {}
+        group = workers.group
+        gathered = {rank: as_tensor(data) for rank, data in of_ranks.items()}
+        for child in group.position.children:  # along the tree, so that the first worker needs no link to all others
+            gathered |= states.send_to(group, {}, child, [group.rank])
+        if group.position.parent is None:
+            self.for_checkpoint = gathered
+        else:
+            states.send_to(group, gathered, group.rank, [group.position.parent])
 
     def collect_through_files(self, folder: Path, patience_s: float) -> None:
         """Gather all ranks' last snapshots of script variables through files, as an error ends the job.
