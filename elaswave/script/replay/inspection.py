@@ -393,6 +393,8 @@ class SkippableStepFinder:
         num_steps = skipped.step - loop.member.step
         epoch, number = skipped.next_batch
         loop.move_to(skipped.step, next_batch=(epoch, number))
+        if epoch != loop.data.epochs.stop_epoch and skipped.step != loop.data.epochs.final_step:
+            loop.data.batches.begin_epoch(epoch)  # the skipped steps' values have what this changes
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
         if self._loop.status.kind.is_of_framework:

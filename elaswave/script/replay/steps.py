@@ -81,12 +81,15 @@ class ReplayedSteps:
             if event.kind == ReplayKind.SKIP:
                 self._skip(SkippedSteps(*event.values), last_done or 0, has_replayed_step=self._num_steps > num_before)
                 continue
+            is_loaded = event.kind == ReplayKind.STEP and last_done is not None and event.values[0] <= last_done
+            if event.kind == ReplayKind.STEP and not is_loaded:  # its first values are the step's number and epoch
+                loop.data.batches.begin_epoch(event.values[1])  # the safe point's variables have what this changes
             loop.ranks.catch_up.pass_meeting(Meeting.BETWEEN_STEPS)
             if event.kind != ReplayKind.STEP:
                 if event.kind == ReplayKind.END:
                     loop.ranks.follow_journal(replay.take(ReplayKind.END))
                 return False
-            if last_done is not None and event.values[0] <= last_done:  # the first value is the step's number
+            if is_loaded:
                 loop.move_to(event.values[0])
                 replay.skip_line()
             else:
@@ -193,7 +196,6 @@ class ReplayedSteps:
             self._prepare_memory()
         self._num_steps += 1
         loop.member.replayed_size = size
-        loop.data.batches.begin_epoch(epoch)
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
         loop.seed_generators(number, BEFORE_BATCHES)
         yield from loop.offer(step)
