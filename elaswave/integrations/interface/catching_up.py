@@ -27,7 +27,7 @@ def has_begun_with_all(job: Job) -> bool:
     """
     loop = loop_of(job)
     if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
-        return loop.status.was_initial_worker and not loop.replay.has_replayed
+        return loop.status.has_begun_with_all and not loop.replay.has_replayed
     is_first_step = job.member.step == loop.cursor.steps_before + loop.data.request.after
     return loop.status.is_in_step and is_first_step and not loop.is_catching_up
 
