@@ -269,7 +269,7 @@ def _steps_around(report: RunReport) -> list[Markup]:
 def _recomputed_text(recovery: MeasuredRecovery | Repair) -> str:
     if not (recovery.recomputed or recovery.recomputed_share):  # a script's own loop doesn't record these
         return "-"
-    return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
+    return f"{percent(recovery.recomputed_share)} of a step's work, spread over {recovery.recomputed} micro-batches"
 
 
 def _repairs(report: RunReport) -> Markup:

@@ -263,6 +263,8 @@ class RunState:
         """Return the line of progress: step, loss, rate, time left and workers, as far as they are known."""
         loss = "" if self.loss is None else f"loss {self.loss:.4f}"
         workers = counted(self.num_workers - self._num_joining, "worker") if self.num_workers else ""
+        if self._num_joining:  # it may have computed this step, as its commit can be read later than the others'
+            workers += f", {self._num_joining} joining"
         return "  ".join(
             filter(None, (self.step_text(), loss, self.rate_meter.rate_text(), self.time_left_text(), workers))
         )

@@ -269,7 +269,7 @@ def test_a_ranks_replacement_replays_as_few_steps_late_as_early(form, epoch_step
         assert run.ended(agent, 120) == 0, run.story()
         assert not re.search("must replay|from now on", run.output(agent)), run.output(agent)
         num_kills = len([*(tmp_path / name).glob("died*")])
-        assert run.output(agent).count("rank 1 may lack a recent change within vocabulary") == num_kills
+        assert run.output(agent).count("extends these variables: vocabulary") == num_kills
         return bits(run.output(agent)), replayed_steps(run.run_folder)
 
     expected, _ = run("healthy")

@@ -53,8 +53,8 @@ TOO_LARGE = (
     "resumed run lack its own; if it is the same on all, nothing is lost. See docs/replacements.md"
 )
 COMPARED_IN_PART = (
-    "the variables of rank {rank} may lack a recent change within {paths}: too large to be compared whole in every "
-    "step. If the script only reads that, or appends to it, nothing is lost. See docs/replacements.md"
+    "nothing is lost if the script only reads or extends these variables: {paths}. They are too large to be compared "
+    "whole in every step, so rank {rank} may lack other recent changes; see docs/replacements.md#a-ranks-own-variables"
 )
 
 
