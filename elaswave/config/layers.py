@@ -70,7 +70,7 @@ class Planner(Section):
     """Recovery policy: `elaswave`; or, for comparison, the decisions of `torchft`, `recycle`, `oobleck` or `restart`.
     Policies that need whole replicas leave other workers idle, and end the job when none is whole."""
     measure_steps: Count = 8
-    """Steps between exchanges of measured layer times, which later plans use; 0: never."""
+    """Steps between exchanges of measured layer times, which reveal stragglers and guide later plans; 0: never."""
     slow_factor: Annotated[float, Field(gt=1, le=100)] = 1.5
     """A straggler takes this many times as long as its peers for the same work."""
     cleared_factor: Annotated[float, Field(gt=1, le=100)] = 1.2

@@ -50,7 +50,8 @@ class Kill(Fault):
 
 
 class Stop(Fault):
-    """SIGSTOP: the process hangs until its lease runs out, or until SIGCONT after `for_s`."""
+    """SIGSTOP, and SIGCONT after `for_s`. The kernel shows a stopped process, so it is replaced after only half of
+    `elasticity.suspicion_s`. For a deadlock, which takes longer to detect, use `hold`."""
 
     what: Literal["stop"] = "stop"
     hits_agents: ClassVar[bool] = True
@@ -237,7 +238,7 @@ ENDLESS = 1 << 60  # repetitions with which Python's `timeit` keeps a core busy 
 
 
 class Hold(Fault):
-    """The worker waits at `phase`, so that others can join, leave or fail meanwhile."""
+    """The worker waits at `phase`, as in a deadlock. Others can join, leave or fail meanwhile."""
 
     what: Literal["hold"] = "hold"
     for_s: float | None = Field(default=None, gt=0)
