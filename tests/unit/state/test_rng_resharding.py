@@ -89,7 +89,7 @@ def test_an_older_training_reuses_its_first_mask():
     first, _, second, third = masks_of_a_layer(streams)
     for mask in (first, second, third, streams.mask(1, 0, (2, 256), 0.5)):
         assert torch.equal(mask, draw((2, 3), keep=0.5, shape=(256,)))
-    assert len(reuses) == 2
+    assert len(reuses) == 3, "the last is the recomputation, which an older release may have got wrong"
 
 
 def test_rows_must_match_the_samples():
