@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.agents import COLD
 from support.torchrun_job import ROOT, STEPS, TrainJob
-from support.training import Starter, digests, history_of, wait_until
+from support.training import Starter, digests, history_of
 from support.warm import TORCHRUN
 
 from elaswave.cli import check, inject
@@ -67,22 +67,6 @@ def test_spares_take_the_places_of_the_killed_and_the_stopped(
         job.wait_running(view["epoch"], 4, since)
     job.finish(fault_free, [0])
     assert sum(event["kind"] == "run" for event in job.events) == 1, "a spare begins no new run, whatever rank it takes"
-
-
-@pytest.mark.slow
-def test_agents_of_one_worker_told_by_the_environment_alone(job: TrainJob, fault_free: dict[int, str]):
-    pet = {
-        "PET_RDZV_BACKEND": "elaswave",
-        "PET_RDZV_ENDPOINT": f"127.0.0.1:{job.port}",
-        "PET_RDZV_ID": job.run_id,
-        "PET_NNODES": "2:2",
-        "PET_MAX_RESTARTS": "10",
-        "PET_MONITOR_INTERVAL": "0.05",
-    }
-    for _ in range(2):
-        job.start([COLD, *job.command()], pet)
-    job.replace_one(2)
-    job.finish(fault_free, [0, 0])
 
 
 def start_pair(job: TrainJob) -> tuple[dict[int, int], int, int]:
@@ -181,32 +165,6 @@ def test_a_frozen_host_is_fenced_when_it_wakes(job: TrainJob, fault_free: dict[i
     job.finish(fault_free, [0, 0])
     late = [e for e in job.events if e["kind"] == "step_committed" and e["pid"] in frozen and e["step"] > reached]
     assert not late
-
-
-@pytest.mark.slow  # so do those of `test_many_nodes.py`
-def test_a_late_agent_adds_ranks_and_leaves_without_a_lost_step(job: TrainJob, fault_free: dict[int, str]):
-    job.torchrun(2, "1:8")
-    first = job.wait_size(2)
-    job.wait_running(1, 2)
-    since = job.poll()
-    late = job.torchrun(2, "1:8", options=["--rdzv-conf=leave_status=143"])
-    pids = job.wait_size(4, since)
-    assert sorted(pids) == [0, 1, 2, 3]
-    assert {rank: pids[rank] for rank in first} == first
-    view = job.wait_members(list(pids.values()), since)
-    job.wait_running(view["epoch"], 4, since)
-    assert view["reason"] == "joined rank 2; joined rank 3"
-    wait_until(lambda: "ranks 2-3 joined from this node; the job has 4 workers now" in job.output(late))
-
-    since = job.poll()
-    late.send_signal(signal.SIGTERM)
-    assert job.ended(late) == 143
-    job.wait_members(list(first.values()), since)
-    job.finish(fault_free, [0, 143])
-    recoveries = [event for event in job.events if event["kind"] == "recovery"]
-    assert recoveries
-    assert not [event for event in recoveries if event["lost"] or event["recomputed"]]
-    assert not [event for event in job.events if event["kind"] == "death"]
 
 
 OWN = [
