@@ -7,7 +7,7 @@ import zlib
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from support.messages import HELLO, MEMBER, MESSAGES, VIEW
 
@@ -92,13 +92,11 @@ def test_any_json_is_decoded_or_refused(kind, payload):
 
 
 @given(st.binary(max_size=64))
-def test_any_bytes_are_a_message_or_refused(body):
-    with pytest.raises(ProtocolError):
-        unpack(body)
-
-
-@pytest.mark.parametrize("body", [b'{"kind":"Pulse","step":NaN,"stage":""}', b"[" * 100_000, b"1" * 5000, b"\xff"])
-def test_hostile_json_is_refused(body):
+@example(b'{"kind":"Pulse","step":NaN,"stage":""}')
+@example(b"[" * 100_000)
+@example(b"1" * 5000)
+@example(b"\xff")
+def test_any_bytes_and_hostile_json_are_refused(body):
     with pytest.raises(ProtocolError):
         unpack(body)
 
