@@ -102,7 +102,7 @@ def test_top_and_the_metrics_tell_the_truth_after_every_step(seed):
         metrics = {sample.name: sample.value for family in families for sample in family.samples}
         assert (metrics["elaswave_members"], metrics["elaswave_spares"]) == (len(step.workers), step.spares)
         assert metrics["elaswave_mttr_seconds_sum"] == pytest.approx(sum(mttrs_s), abs=1e-2)
-        assert run.summary().endswith(f"{len(step.workers)} workers")
+        assert run.summary().split(", ")[0].endswith(f" {len(step.workers)} workers")  # others may be joining
         if step.step % 5 == seed % 5 and step.step < job.num_steps:  # drawing takes long
             top = Terminal(file=io.StringIO(), width=200)
             top.print(screen(run, "mixed", step.t, 40))
