@@ -118,7 +118,7 @@ def test_mttr_sees_a_contender_recover_from_a_kill(bench, contender, words):
 
 def test_growth_resumes_a_run_and_replaces_a_worker(bench):
     rows, targets = bench("growth --repetitions 1 --parts length --front-ends loop --steps 4")
-    assert [*rows["loop at step 4"]] == ["resume_s", "replacement_s", "the library's resume_s"]
+    assert [*rows["loop at step 4"]][:4] == ["resume_s", "replacement_s", "the library's resume_s", "step_ms"]
     assert len(targets) == 4
 
 

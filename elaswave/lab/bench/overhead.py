@@ -7,9 +7,7 @@ slow some processors down, are flushed to zero; and the allocator keeps the memo
 ElasWave's exact sums take eight bytes of every gradient, where rivals take four. Replicas make up for that by sharing
 the optimizer's state; a pipeline of single workers has nothing to share, and takes more memory than its rival there.
 
-The manual's figures for very short steps are not of this bench. With 85,000 parameters, and with both jobs timed in
-turns, a step of a script's own loop takes 1.4 times DDP's. The cost of keeping a rank's variables was measured with
-models of up to 128 modules.
+Very short steps, also those of the frameworks, are timed by `growth --parts length`.
 """
 
 import argparse

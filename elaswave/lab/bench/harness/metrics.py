@@ -28,6 +28,7 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     **{f"{phase}_s": f"part of MTTR: {phase_title(phase)} (s)" for phase in (*Phase, "redo")},
     "replacement_s": "from a kill to the replacement's first step (s)",
     "the library's resume_s": "the library's own resume (s)",
+    "the library's step_ms": "the library's own step (ms)",
     "first_step_s": "from the command to the first step (s)",
     # the communicator
     "recovered_ms": "until the repaired groups work (ms)",

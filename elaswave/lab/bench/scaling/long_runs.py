@@ -1,9 +1,8 @@
 """A part of `growth`: the time of a resume, and of a replacement without a standby, early and late in a run.
 
 Each is timed from the command, or from the SIGKILL, to the end of the first new step, and compared with the library's
-own resume under torchrun.
-
-Single runs vary much: in the manual's runs, Lightning's own resume took 13 s at step 100, and less at step 10,000.
+own resume under torchrun. The steps after a resume are timed, too. The model is so small that they show the fixed
+cost of a healthy step.
 """
 
 import math
@@ -11,7 +10,9 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 from elaswave.lab.bench.harness.jobs import Processes
@@ -23,7 +24,7 @@ GOAL = 1.2
 WORKERS = 2
 TIMEOUT_S = 600.0
 STEP_TIMEOUT_S = 0.5  # for each step of the runs that write the checkpoints
-SETTLE_STEPS = 20  # between a resume and the kill
+SETTLE_STEPS = 100  # between a resume and the kill
 TAIL_BYTES = 200
 LIBRARY = "the library's resume_s"
 METRICS = ("resume_s", "replacement_s")
@@ -65,20 +66,27 @@ def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
 
 
 def measure(step: int, folder: Path) -> dict[str, float]:
-    """Time the library's resume from the checkpoint of `step`, then our resume and a worker's replacement."""
+    """Time the library's resume from the checkpoint of `step` and its steps, then ours and a worker's replacement."""
     began = time.time()
     with _running_job(_torchrun_command(folder), {"RESUME_AT": str(step)}) as (processes, step_log):
         library_s = processes.wait(lambda: _first_record(step_log), TIMEOUT_S, "the library's resume").t - began
+        library_ms = _time_steps(processes, step_log, step + SETTLE_STEPS)
     checkpoint = folders.path_of_step(folder / "checkpoints", step)
     began = time.time()
     with _running_job(_elaswave_command(folder, f"--checkpoint.resume={checkpoint}"), {}) as (processes, step_log):
         resume_s = processes.wait(lambda: _first_record(step_log), TIMEOUT_S, "the resume").t - began
-        processes.wait(_has_reached(step_log, step + SETTLE_STEPS), TIMEOUT_S, "the first steps")
+        step_ms = _time_steps(processes, step_log, step + SETTLE_STEPS)
         pids = {record.pid for record in _read_records(step_log)}
         processes.watch(max(pids))
         killed_t = processes.send(max(pids), signal.SIGKILL)
         replacement_s = processes.wait(lambda: _first_record(step_log, pids), TIMEOUT_S, "the replacement").t - killed_t
-    return {"resume_s": resume_s, "replacement_s": replacement_s, LIBRARY: library_s}
+    return {
+        "resume_s": resume_s,
+        "replacement_s": replacement_s,
+        LIBRARY: library_s,
+        "step_ms": step_ms,
+        "the library's step_ms": library_ms,
+    }
 
 
 def ratios_of(
@@ -121,6 +129,14 @@ def _running_job(command: Sequence[str], variables: Mapping[str, str]) -> Iterat
         finally:
             for pid in {record.pid for record in _read_records(step_log)}:
                 processes.watch(pid)
+
+
+def _time_steps(processes: Processes, step_log: Path, last_step: int) -> float:
+    """Wait until a job has ended `last_step`, and return the median time of one worker's steps in milliseconds."""
+    processes.wait(_has_reached(step_log, last_step), TIMEOUT_S, "the first steps")
+    records = _read_records(step_log)
+    ends = [record.t for record in records if record.pid == records[0].pid]
+    return 1000 * median(later - earlier for earlier, later in pairwise(ends))
 
 
 def _read_records(step_log: Path) -> list[StepRecord]:
