@@ -57,7 +57,7 @@ def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool
     `reference` has the digest of each step of a run without faults.
     """
     steps = _count({event["step"] for event in record.all(Kind.STEP_COMMITTED)}, "step")
-    workers = _count(record.workers, "worker")
+    workers = _count(record.workers, "worker process", "worker processes")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
     results = {
         Rule.LEDGER: (steps, _accounting_violations(record)),
@@ -66,7 +66,7 @@ def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool
             _digest_violations(record, reference),
         ),
         Rule.SURVIVORS: (workers, _survivor_violations(record)),
-        Rule.VIEWS: (_count(record.views, "membership"), _view_violations(record)),
+        Rule.VIEWS: (_count(record.views, "set of workers", "sets of workers"), _view_violations(record)),
         Rule.PRIMARIES: (primaries, _primary_violations(record)),
         Rule.DEADLINES: (workers, _deadline_violations(record)),
     }

@@ -25,6 +25,8 @@ Undo = Callable[[], None]  # ends a fault that was injected from outside
 
 KINDS: dict[str, type["Fault"]] = {}  # all kinds of faults by name, in the order of their definition
 POINTS = (*map(str, StepPart), *map(str, Phase))  # what `phase` may name
+GUESSED_KINDS = {"hang": "stop", "deadlock": "hold", "crash": "kill", "straggler": "slow", "partition": "cut"}
+"""Kinds that users guess, and those that they mean."""
 MISSING_POINTS: dict[str, tuple[str, ...]] = {
     LOOP_MODEL_NAME: (StepPart.VOTE, StepPart.STEP, StepPart.GATHER, Phase.RESUME),
     DEEPSPEED_MODEL_NAME: (StepPart.STEP, StepPart.GATHER, Phase.MIGRATE),
@@ -84,7 +86,7 @@ class Limits:
 def _known_kind(what: str) -> str:
     """Validate the key `what` of a scenario's fault: return it if it names a kind of fault, or else raise."""
     if what not in KINDS:
-        remedy = f"{did_you_mean(what, KINDS)}use one of {', '.join(KINDS)}"
+        remedy = f"{did_you_mean(GUESSED_KINDS.get(what, what), KINDS)}use one of {', '.join(KINDS)}"
         raise PydanticCustomError("unknown_kind", "{remedy}", {"remedy": remedy})
     return what
 

@@ -35,6 +35,7 @@ from elaswave.run.events import Kind, Recorder
         ("[[fault]]\nranks=[1]\nstep=1\nphase='lunch'", "use one of"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhen=3", "when"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhat='kil'", "use one of kill"),
+        ("[[fault]]\nranks=[1]\nstep=1\nwhat='hang'", "did you mean stop"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhat='error'", "name a phase"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhat='flip'", "name a phase"),
         ("[[fault]]\nranks=[1]\nstep=1\nnth=2", "name a phase"),
