@@ -203,7 +203,7 @@ def test_a_kill_in_an_evaluation_outside_of_a_trainers_training_changes_no_numbe
 
 
 STREAM = """
-import os, random, signal, sys, torch
+import os, random, torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -215,8 +215,8 @@ def evaluate(key, kill=""):
     rows = []
     with torch.no_grad():
         for batch in validation:
-            if kill == str(accelerator.process_index):
-                os.kill(os.getpid(), signal.SIGKILL)
+            if kill == str(accelerator.process_index) and not os.path.exists("killed"):
+                os.system(f"touch killed; kill -KILL {os.getpid()}")
             rows += accelerator.gather_for_metrics(batch).tolist()
     accelerator.print(f"RESULT {key} = {sorted(rows)};", flush=True)
 
