@@ -108,7 +108,7 @@ def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     assert "['--workers', 'two words'] 2" in shown
     (recovery,) = recoveries(read_history(job.folder / "runs/latest"))
     told = [line for line in shown.splitlines() if line.startswith("elaswave: ")]
-    died, recovered, _ = (line for line in told if "rank 1 joined" not in line)  # the job may end before that
+    _, died, recovered, _ = (line for line in told if "rank 1 joined" not in line)  # the job may end before that
     assert re.fullmatch(r"elaswave: rank 1 \(pid \d+\) died: SIGKILL", died)
     assert recovered.startswith("elaswave: recovered in ")
     assert f"; step 100 ended {duration(recovery.mttr_s)} after the failure" in recovered

@@ -40,7 +40,7 @@ def moved(objective: Objective) -> tuple[float, Painter]:
 def test_images_move_as_the_words_do_and_ewc_holds_the_weights() -> None:
     free = Objective(elastic=0.0)
     towards, adapted = moved(free)
-    assert towards > 0.05
+    assert towards > 0.02, "five seeds give 0.04 to 0.11, and at most 0.003 if the weights are held"
     assert torch.equal(adapted.mapping, Painter().mapping)
     _, held = moved(replace(free, elastic=1e6))
     assert held.bias.norm() < 0.5 * adapted.bias.norm()
