@@ -146,7 +146,7 @@ arguments = TrainingArguments("out", max_steps=16, save_steps=5, save_total_limi
 class Kills(TrainerCallback):
     def on_step_end(self, arguments, state, control, **_):
         kill_once_after(state.global_step)
-torch.distributed.all_reduce(torch.ones(1), group=torch.distributed.new_group())
+arguments.auto_find_batch_size = True  # isn't elastic
 model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
 rows = [dict(input_ids=torch.arange(4), labels=torch.arange(4))] * 16
 trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[Kills()])
