@@ -391,9 +391,16 @@ static bool has_any_look(enum look look, const char *full) {
     return has_look(&first_looks[0], look, full, strlen(full)) || has_look(&first_looks[1], look, full, strlen(full));
 }
 
+/* A filter may have a path that nobody has added. A folder that was found has a look that outweighs this; a file has
+ * none, so it must never count as made. */
+static bool is_made(const char *full) {
+    struct stat status;
+    return has_any_look(MADE, full) && (!find(full, &status, AT_SYMLINK_NOFOLLOW) || S_ISDIR(status.st_mode));
+}
+
 /* Whether a setup has made this folder, and this process has not come to that yet. */
 static bool is_ahead(const char *full) {
-    return has_any_look(MADE, full) && !has_look(&own_looks, REACHED, full, strlen(full)) && !is_unnoted(full) &&
+    return is_made(full) && !has_look(&own_looks, REACHED, full, strlen(full)) && !is_unnoted(full) &&
            !leads_to_unnoted(full) && !is_writable(full);
 }
 

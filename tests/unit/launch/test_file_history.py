@@ -165,6 +165,14 @@ def test_an_output_folder_that_the_setup_has_filled_seems_empty_unless_that_list
     assert in_worker(lambda: os.listdir("result"), is_new=True) == str(["log"] * lists_it)
 
 
+def test_no_file_is_missing_from_a_listing_after_many_lookups():
+    for number in range(1000):
+        write(f"data/{number}")
+    missing = (f"{number}/" * 40 for number in range(2500))  # each of the folders is a lookup
+    in_worker(lambda: [*map(os.path.exists, missing)], lambda: os.listdir("data"), begin_training)
+    assert in_worker(lambda: len(os.listdir("data")), is_new=True) == "1000"
+
+
 def test_a_later_training_finds_the_results_of_earlier_ones_and_not_its_own():
     def read():
         return {path.name: path.read_text() for path in Path().glob("*.pt")}
