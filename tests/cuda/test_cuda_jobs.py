@@ -151,7 +151,7 @@ def test_a_survivor_is_freed_that_stands_still_in_a_launch_with_pythons_lock(fol
 def test_a_kernel_that_does_not_repeat_its_bits_costs_one_warning(case, folder):
     run = train(folder, "killed", case, kill_at=KILL_AT, spares=1)
     assert run.workers_at_end == 2
-    assert run.output.count("not bitwise reproducible") == 1, run.output
+    assert sum(map(run.output.count, ("not bitwise reproducible", "kernel is not deterministic"))) == 1, run.output
 
 
 @pytest.mark.parametrize("case", ["loop carried", "loop sharded carried noise"])
