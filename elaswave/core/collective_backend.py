@@ -39,7 +39,7 @@ from elaswave.communicator.nccl_faults import NcclFaults
 from elaswave.communicator.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.run.event_fields import CommitFields, Error
+from elaswave.run.event_fields import GROUP_FAILED, CommitFields, Error
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
 
@@ -571,7 +571,7 @@ class CollectiveBackend:
 
     def _tell_failure(self, why: str, then: str) -> None:
         fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
-        self._recorder.emit(Error, message=f"{fails}. {FALLS_BACK}, and {then}")
+        self._recorder.emit(Error, message=f"{fails}. {FALLS_BACK}, and {then}", reason=GROUP_FAILED)
 
     def event_fields(self) -> CommitFields:
         """Return the commit event's field that names the backend, and reset the tracking for the next step.

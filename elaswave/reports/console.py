@@ -28,7 +28,7 @@ from elaswave.reports.mttr_text import recovered_line, recovery_table
 from elaswave.reports.rate_meter import RateMeter
 from elaswave.reports.sinks import LoggingWorker
 from elaswave.reports.state import Line, RunState, RunStatus, Tone
-from elaswave.run.event_fields import UNSAVED
+from elaswave.run.event_fields import GROUP_FAILED, UNSAVED
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
@@ -73,7 +73,8 @@ class PlainProgress:
             is_news = line is not None and line.tone is not Tone.DETAIL
             is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
             is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)  # only one worker writes these
-            if is_news and (is_logging_worker or is_only_writer) and not is_printed:
+            may_be_only_witness = event.get("reason") == GROUP_FAILED or "damaged" in event
+            if is_news and (is_logging_worker or is_only_writer or may_be_only_witness) and not is_printed:
                 tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)  # it clears the script's bars, and redraws them
                 with tqdm.external_write_mode(self._out, nolock=True) if tqdm else nullcontext():
                     self._write(f"{line}\n")

@@ -640,6 +640,7 @@ class Checkpoint(Event):
 
 
 UNSAVED = "unsaved"
+GROUP_FAILED = "group_failed"
 
 
 @event(Kind.ERROR)
@@ -652,7 +653,7 @@ class Error(Event):
     is_warning: bool | None = None
     """The event is only a warning: nothing has failed."""
     reason: str | None = None
-    """Kind of the error: `unsaved` for a checkpoint that was not written."""
+    """Kind of the error: `unsaved` for a checkpoint that was not written, `group_failed` for NCCL or gloo."""
     damaged: str | None = None
     """The corrupted state: `own shard`, `copy of shard` or `weights`; the next three fields give the exact place."""
     shard: int | None = None

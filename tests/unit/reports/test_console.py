@@ -163,10 +163,10 @@ def test_the_worker_with_the_lowest_rank_prints_for_all():
     assert spoken[2] == ""
 
 
-def test_a_checkpoint_is_told_by_whichever_worker_completes_it():
-    out = io.StringIO()
-    PlainProgress(3, out).emit({"t": 1.0, "kind": "checkpoint", "rank": 2, "step": 3, "path": "last"})
-    assert "checkpoint of step 3: last" in out.getvalue()
+def test_a_checkpoint_or_a_failed_process_group_is_told_by_whichever_worker_sees_it(capsys):
+    PlainProgress(3).emit({"t": 1.0, "kind": "checkpoint", "rank": 2, "step": 3, "path": "last"})
+    PlainProgress(3).emit({"t": 1.0, "kind": "error", "rank": 2, "message": "NCCL fails", "reason": "group_failed"})
+    assert re.search("checkpoint of step 3: last\n.*NCCL fails", capsys.readouterr().err)
 
 
 def test_a_closed_stream_does_not_end_the_training():
