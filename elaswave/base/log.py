@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Hashable
 from functools import cache
+from typing import TextIO
 
 log = logging.getLogger("elaswave")
 """The package's logger. In the write sandbox its messages are hidden with the script's output: the other workers have
@@ -31,12 +32,23 @@ class TerminalHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record to stderr. Those of `worker_log` are shown even while the write sandbox hides output."""
         line = self.format(record) + "\n"
-        with contextlib.suppress(OSError, ValueError, AttributeError):  # stderr is closed, or None
+        with contextlib.suppress(Exception):  # stderr is closed or None, or a bar can't be redrawn
             if self.real_stderr is not None and record.name == worker_log.name:
                 os.write(self.real_stderr, line.encode(errors="replace"))
             else:
-                sys.stderr.write(line)
-                sys.stderr.flush()
+                write_beside_bars(sys.stderr, line)
+
+
+def write_beside_bars(stream: TextIO, text: str) -> None:
+    """Write and flush text; this process's progress bars of tqdm are cleared before it, and redrawn after it."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(Exception):  # tqdm isn't loaded, or a bar can't be cleared
+            stack.enter_context(sys.modules["tqdm"].tqdm.external_write_mode(stream, nolock=True))
+        try:
+            stream.write(text)
+        except UnicodeEncodeError:  # the worker's locale lacks a character
+            stream.write(text.encode("ascii", "backslashreplace").decode())
+        stream.flush()
 
 
 class Notices:

@@ -16,8 +16,8 @@ from elaswave.communicator.group import Group
 from elaswave.core.checkpoint_outcomes import CheckpointOutcomes, PartReport, PartState, SaveReport, decide
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
-from elaswave.launch.command import tell_user
-from elaswave.run.event_fields import UNSAVED, Checkpoint, Error
+from elaswave.launch.telling import tell_error
+from elaswave.run.event_fields import UNSAVED, Checkpoint
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import storage
 from elaswave.state.checkpoint.folders import Outcome, UnseenPart
@@ -117,7 +117,7 @@ class CheckpointWriter:
             self.saved_step = max(self.saved_step, outcome.step)
             if outcome.problem is not None:
                 message = f"older checkpoints than {outcome.path} were not deleted: {outcome.problem}"
-                self._recorder.emit(Error, message=message, is_warning=True)
+                tell_error(self._recorder, message, is_warning=True)
         elif outcome.part is not None or outcome.problem is not None:
             self._parts[save.step] = save, outcome
 
@@ -144,7 +144,7 @@ class CheckpointWriter:
         self._pending_step = step
         self._interrupted_step = 0
         if self._interruption:
-            self._recorder.emit(Error, message=self._interruption, is_warning=True)
+            tell_error(self._recorder, self._interruption, is_warning=True)
             self._interruption = ""
 
     def note_failure(self) -> None:
@@ -273,8 +273,7 @@ class CheckpointWriter:
             self._failure = failure
 
     def _tell_failure(self, message: str) -> None:
-        self._recorder.emit(Error, message=message, reason=UNSAVED)
-        tell_user(f"error: {message}")
+        tell_error(self._recorder, message, reason=UNSAVED)
 
 
 @dataclass

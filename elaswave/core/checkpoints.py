@@ -27,10 +27,10 @@ from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, WorkersDiffer
-from elaswave.launch.command import Command, short_path, tell_user
+from elaswave.launch.command import Command, short_path
 from elaswave.launch.stop_deadline import StopEstimate
+from elaswave.launch.telling import tell_error
 from elaswave.launch.worker import sandbox_hooks
-from elaswave.run.event_fields import Error
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp
 from elaswave.state.checkpoint import folders
@@ -245,8 +245,7 @@ class Checkpoints(CheckpointWriter):
         if not self.keeps_only_last:
             super()._tell_failure(message)
             return
-        self._recorder.emit(Error, message=message, is_warning=True)
-        tell_user(f"warning: {message}")
+        tell_error(self._recorder, message, is_warning=True)
 
     def stop_message(self, step: int) -> str:
         """Return the message for a job that has stopped after `step`: how to resume, or that it was not saved."""

@@ -39,7 +39,8 @@ from elaswave.communicator.nccl_faults import NcclFaults
 from elaswave.communicator.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.run.event_fields import GROUP_FAILED, CommitFields, Error
+from elaswave.launch.telling import tell_error
+from elaswave.run.event_fields import GROUP_FAILED, CommitFields
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
 
@@ -351,7 +352,7 @@ class CollectiveBackend:
     def prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
         """Advance the initialization of torch's process groups; return whether all members use them now. Collective."""
         if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
-            self._recorder.emit(Error, message=why)
+            tell_error(self._recorder, why)
         self._kind = resolve(self._kind, device)
         if self._kind is Collectives.LINKS or everyone.size == 1:
             return False
@@ -571,7 +572,7 @@ class CollectiveBackend:
 
     def _tell_failure(self, why: str, then: str) -> None:
         fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
-        self._recorder.emit(Error, message=f"{fails}. {FALLS_BACK}, and {then}", reason=GROUP_FAILED)
+        tell_error(self._recorder, f"{fails}. {FALLS_BACK}, and {then}", reason=GROUP_FAILED)
 
     def event_fields(self) -> CommitFields:
         """Return the commit event's field that names the backend, and reset the tracking for the next step.

@@ -25,8 +25,9 @@ from elaswave.core.replacements import (
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
+from elaswave.launch.telling import tell_error
 from elaswave.launch.worker import successor
-from elaswave.run.event_fields import Error, Recovered, RecoveryFields
+from elaswave.run.event_fields import Recovered, RecoveryFields
 from elaswave.run.events import Phase
 
 LOST = "lost"  # the cause of a recovery that has interrupted a step
@@ -199,7 +200,7 @@ def _warn_of_one_machine(member: Member, view: View) -> None:
     if member.is_on_one_machine and not was_on_one_machine and member.world().rank == 0:
         text = "all workers are on one machine now, and the state is lost with it: start some of them on another"
         advice = "" if member.config.checkpoint.every_steps else ", or set checkpoint.every_steps"
-        member.recorder.emit(Error, message=text + advice)
+        tell_error(member.recorder, text + advice)
 
 
 def rearrange(member: Member, cause: str) -> None:

@@ -23,7 +23,7 @@ from elaswave.core.collective_backend import gather_json
 from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_user
 from elaswave.launch.worker import arrival, hidden_output, sandbox_hooks
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink

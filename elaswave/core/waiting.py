@@ -12,7 +12,7 @@ from elaswave.base.topology import View
 from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Waiting
 from elaswave.run.events import StepPart
 

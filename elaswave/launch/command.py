@@ -10,9 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
-from elaswave.base.log import worker_log
 from elaswave.config.given import SETTINGS_VARIABLE, Given, given_to_launcher, settings_among
-from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
 COMMAND_VARIABLE = "ELASWAVE_COMMAND"  # for workers: the `Command` as JSON
 RESUME = "checkpoint.resume"
@@ -96,9 +94,3 @@ def elaswave_command(*words: str) -> str:
 def short_path(path: Path | str) -> str:
     """Return a path relative to the working directory if it lies below that; other paths and URLs stay as they are."""
     return str(path).removeprefix(os.path.join(os.getcwd(), ""))
-
-
-def tell_user(message: str) -> None:
-    """Print the message of an event, unless the command prints the run's events."""
-    if os.environ.get(FOLLOWED_VARIABLE) != "1":
-        worker_log.warning(message)

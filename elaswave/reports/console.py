@@ -12,7 +12,6 @@ progress on stdout.
 
 import shutil
 import sys
-from contextlib import nullcontext
 from typing import Any, TextIO
 
 from rich.console import Console as Terminal
@@ -23,12 +22,12 @@ from rich.table import Table
 from rich.text import Text
 
 from elaswave.base.formatting import counted, duration
+from elaswave.base.log import write_beside_bars
 from elaswave.reports.live_run import LiveRun
 from elaswave.reports.mttr_text import recovered_line, recovery_table
 from elaswave.reports.rate_meter import RateMeter
 from elaswave.reports.sinks import LoggingWorker
 from elaswave.reports.state import Line, RunState, RunStatus, Tone
-from elaswave.run.event_fields import GROUP_FAILED, UNSAVED
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
@@ -44,7 +43,7 @@ STATE_STYLES = {
     RunStatus.LOST: "red",
 }
 # their writers print these, also where no progress is shown
-PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED, Kind.WAITING, Kind.REPLANNED)
+PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED, Kind.WAITING, Kind.REPLANNED, Kind.ERROR)
 GAP = 2  # between two columns
 FILE_WIDTH = 120  # of tables in an output that is no terminal
 
@@ -71,23 +70,11 @@ class PlainProgress:
             is_logging_worker = self._logging_worker.is_writer_of(event)
             line = self._run.observe(event)
             is_news = line is not None and line.tone is not Tone.DETAIL
-            is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
             is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)  # only one worker writes these
-            may_be_only_witness = event.get("reason") == GROUP_FAILED or "damaged" in event
-            if is_news and (is_logging_worker or is_only_writer or may_be_only_witness) and not is_printed:
-                tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)  # it clears the script's bars, and redraws them
-                with tqdm.external_write_mode(self._out, nolock=True) if tqdm else nullcontext():
-                    self._write(f"{line}\n")
+            if is_news and (is_logging_worker or is_only_writer) and event.get("kind") not in PRINTED_BY_WORKERS:
+                write_beside_bars(self._out, f"{line}\n")
         except Exception:  # a closed stream, a malformed event, or a bar that can't be drawn: print nothing more
             self._is_broken = True
-
-    def _write(self, text: str) -> None:
-        """Write and flush text, with escapes for characters that the stream can't encode."""
-        try:
-            self._out.write(text)
-        except UnicodeEncodeError:  # the worker's locale lacks a character
-            self._out.write(text.encode("ascii", "backslashreplace").decode())
-        self._out.flush()
 
     def close(self) -> None:
         self._is_broken = True

@@ -44,7 +44,7 @@ from elaswave.reports.ranks import Agent, RankState
 from elaswave.reports.rate_meter import USUAL_STEPS, RateMeter, StepRecord, downsample
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
-from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting
+from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting, error_line
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
 from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, phase_title
 from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, ScriptStep, ScriptStopped
@@ -668,10 +668,7 @@ class RunState:
         if (bare_message := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
             return None
         self._recent_errors.append(bare_message)
-        if event.get("is_warning"):
-            return f"warning: {message}", Tone.BAD
-        who = "" if event.get("rank") is None else f"rank {event['rank']}: "
-        return f"error: {who}{message}", Tone.BAD
+        return error_line(event), Tone.BAD
 
     def _forget_steps(self) -> None:
         """Reset the progress when an unedited script changes between elastic training and its own processes."""

@@ -659,3 +659,9 @@ class Error(Event):
     shard: int | None = None
     unit: int | None = None
     step: int | None = None
+
+
+def error_line(error: Mapping[str, Any]) -> str:
+    """Return the line that tells the user of an `Error` event."""
+    who = "" if error.get("rank") is None else f"rank {error['rank']}: "
+    return f"{'warning: ' if error.get('is_warning') else f'error: {who}'}{error.get('message', '')}"

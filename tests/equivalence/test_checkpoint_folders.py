@@ -123,7 +123,7 @@ def test_each_failed_save_is_named_and_a_failed_last_one_fails_the_job(agents, t
     assert statuses == [1, 1], output
     assert [*saved(tmp_path)] == [2, 6]
     cause = f"was not written: rank {int(engine != 'loop')} on {os.uname().nodename}: OSError: [Errno 28] No space"
-    assert output.count(f"error: checkpoint of step 4 {cause}") == 1
+    assert output.count(f"error: rank 0: checkpoint of step 4 {cause}") == 1
     assert f"the training has finished, but its last checkpoint of step 8 {cause}" in output
     assert output.count("the script has gone on after its training") == 2
 

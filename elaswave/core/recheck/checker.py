@@ -52,7 +52,7 @@ from elaswave.core.recheck.verdict import (
     wrong_shares,
 )
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Wrong
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests

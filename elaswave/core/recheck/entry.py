@@ -29,7 +29,7 @@ from elaswave.state.numerics.digests import digest_of_all, flat
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_user
 
 BARRED = "barred"  # a folder in the run folder, with a file for each device
 BURN_IN = "burn-in"  # key in a worker's address

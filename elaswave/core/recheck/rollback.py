@@ -18,7 +18,7 @@ from typing import NoReturn
 from elaswave.core.member import Member
 from elaswave.core.recheck.search import Search
 from elaswave.core.restart import Request
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Reviewed, WentBack
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage

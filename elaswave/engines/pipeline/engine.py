@@ -34,9 +34,10 @@ from elaswave.engines.pipeline.restore import Restored, restore
 from elaswave.engines.pipeline.sharded_state import LocalShards, ShardedState
 from elaswave.engines.pipeline.step import PipelineStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.launch.telling import tell_error
 from elaswave.launch.worker.arrival import is_spare
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.run.event_fields import Error, RecoveryFields
+from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import FOR_STRAGGLER, Phase
 from elaswave.state.numerics.digests import combine
 from elaswave.state.numerics.scales import FIRST, Scales
@@ -414,7 +415,7 @@ class PipelineEngine(Engine):
         if members_at_risk and members_at_risk != self._at_risk and restored.shards.index == 0:
             ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
             text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers for snapshots"
-            self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
+            tell_error(self.member.recorder, f"{text}; spread the workers, or set checkpoint.every_steps")
         self._at_risk = members_at_risk
 
     def _recovery_fields(self, restored: Restored) -> RecoveryFields:

@@ -34,7 +34,8 @@ from elaswave.engines.pipeline.execution.messages import (
 )
 from elaswave.engines.pipeline.execution.modules import as_argument, as_tuple
 from elaswave.engines.pipeline.planner.plan import Task
-from elaswave.run.event_fields import Error, HeldOut
+from elaswave.launch.telling import tell_error
+from elaswave.run.event_fields import HeldOut
 from elaswave.run.events import StepPart
 
 
@@ -118,7 +119,7 @@ class Evaluation:
         member = self._member
         if sums is None:
             message = f"{name} was not evaluated after step {member.step}, as a worker had to leave"
-            member.recorder.emit(Error, message=message, is_warning=True)
+            tell_error(member.recorder, message, is_warning=True)
             return
         member.recorder.emit(
             HeldOut,

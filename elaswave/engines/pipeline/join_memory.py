@@ -34,9 +34,8 @@ from elaswave.engines.pipeline.planner.memory import Footprint, LayerMemory, Wor
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.errors import DeadlineExceeded, RefusedError
 from elaswave.launch.agent.standby_room import room_in
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_error
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.run.event_fields import Error
 
 if TYPE_CHECKING:
     from elaswave.engines.pipeline.engine import PipelineEngine
@@ -66,8 +65,7 @@ def await_room(engine: "PipelineEngine", client: NodeClient) -> None:
         if not is_told and client.wait_for_local_rank()[0] == preview.open_ranks[0]:
             is_told = True
             message += f". This node keeps trying for {patience_s:g} s"
-            engine.member.recorder.emit(Error, message=message, is_warning=True)
-            tell_user(message)
+            tell_error(engine.member.recorder, message, is_warning=True)
         with suppress(DeadlineExceeded):  # no view comes, but the end of the job may
             client.wait_view(view.epoch, Deadline(CHECK_S))
 

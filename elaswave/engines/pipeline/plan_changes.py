@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from elaswave.base.ranges import ranges_of
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
-from elaswave.launch.command import tell_user
+from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Replanned
 from elaswave.run.work_assignment import WorkAssignment, new_plan_line
 

@@ -24,7 +24,7 @@ from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.module_copies import digest_of_tensor
 from elaswave.engines.pipeline.remaining_work import ComputedWork
 from elaswave.errors import ConfigError, CorruptState
-from elaswave.run.event_fields import Error
+from elaswave.launch.telling import tell_error
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import Digests, combine, first_difference
 from elaswave.state.numerics.scales import Scales
@@ -118,7 +118,7 @@ def choose_masks(engine: "PipelineEngine", *, are_reused: bool) -> None:
         "this training began with an earlier release, so a dropout that a layer calls several times keeps "
         "reusing its mask, and one within a layer's own checkpoint may have had wrong masks; see docs/upgrading.md"
     )
-    warn_once = cache(partial(engine.member.recorder.emit, Error, message=message, is_warning=True))
+    warn_once = cache(partial(tell_error, engine.member.recorder, message, is_warning=True))
     engine.stage.streams.on_reuse = warn_once if are_reused else None
 
 
@@ -303,7 +303,7 @@ def find_damaged_shards(
                 damaged.add(offer)
                 kind = "own shard" if offer.owner else "copy of shard"
                 text = f"{describe_offer(offer)} does not have the announced digest; not used"
-                engine.member.recorder.emit(Error, message=text, damaged=kind, shard=offer.shard, step=offer.version)
+                tell_error(engine.member.recorder, text, damaged=kind, shard=offer.shard, step=offer.version)
     return damaged
 
 
@@ -318,7 +318,7 @@ def discard_damaged_weights(engine: "PipelineEngine", version: int, weight_diges
     for unit in wrong:
         names = ", ".join(parameter.name for parameter in engine.stage.layers.parameter_table.of_unit(unit)[:1])
         text = f"weights of unit {unit} ({names}, ...) of step {version} do not match the shards; not used"
-        engine.member.recorder.emit(Error, message=text, damaged="weights", unit=unit, step=version)
+        tell_error(engine.member.recorder, text, damaged="weights", unit=unit, step=version)
     total = torch.tensor([len(wrong)])
     engine.member.world().all_reduce(total)
     return bool(total.item())

@@ -42,7 +42,7 @@ from elaswave.engines.pipeline.recovery_reports import (
 from elaswave.engines.pipeline.remaining_work import RemainingWork, find_remaining_work
 from elaswave.engines.pipeline.sharded_state import LocalShards, ShardDigests, digest_part
 from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
-from elaswave.run.event_fields import Error
+from elaswave.launch.telling import tell_error
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import Manifest, check_manifest, read_manifest
 from elaswave.state.numerics.digests import combine, fingerprint
@@ -99,13 +99,13 @@ def load_checkpoint(engine: "PipelineEngine", shards: LocalShards, folder: Path)
     changed = check_manifest(manifest, engine.member.config, folder)
     if manifest.corpus != engine.member.data_identity:
         changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")
-    if shards.index == 0:
+    if engine.member.index == 0:
         for text in changed:
             message = f"resumed with another setting, results will differ: {text}"
-            engine.member.recorder.emit(Error, message=message, is_warning=True)
+            tell_error(engine.member.recorder, message, is_warning=True)
         if was_miscounted(engine.stage.layers.loss_sum):
             message = "before 0.4.0, a weighted huber_loss was divided by the sum of its weights; see CHANGELOG.md"
-            engine.member.recorder.emit(Error, message=message, is_warning=True)
+            tell_error(engine.member.recorder, message, is_warning=True)
     target = shards.optimizer.staging()
     spans = engine.stage.layers.parameter_table.named_spans()
     table = read_once(engine.member.world(), partial(read_table, folder))

@@ -158,7 +158,7 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
         config=Config(),
         rank=0,
         client=SimpleNamespace(newest_view=SimpleNamespace(ranks=lambda: [0, 1])),
-        recorder=SimpleNamespace(emit=lambda kind, message: told.append(message)),
+        recorder=SimpleNamespace(identity={}, emit=lambda kind, message: told.append(message)),
         flushes_denormals=False,
     )
     choose_denormals(member, Denormals.FLUSH)

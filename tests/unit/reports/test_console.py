@@ -10,10 +10,13 @@ from collections.abc import Iterator
 import pytest
 from support.events import Kill, MadeUpRun, write_run
 
+from elaswave.launch.telling import tell_error
 from elaswave.reports.console import Console, PlainProgress
 from elaswave.reports.history import build_history
 from elaswave.reports.state import RunState, RunStatus, Tone
+from elaswave.run.event_fields import Checkpoint
 from elaswave.run.event_files import Follower
+from elaswave.run.events import Recorder
 from elaswave.run.run_folder import read_config, write_config
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
@@ -163,10 +166,11 @@ def test_the_worker_with_the_lowest_rank_prints_for_all():
     assert spoken[2] == ""
 
 
-def test_a_checkpoint_or_a_failed_process_group_is_told_by_whichever_worker_sees_it(capsys):
-    PlainProgress(3).emit({"t": 1.0, "kind": "checkpoint", "rank": 2, "step": 3, "path": "last"})
-    PlainProgress(3).emit({"t": 1.0, "kind": "error", "rank": 2, "message": "NCCL fails", "reason": "group_failed"})
-    assert re.search("checkpoint of step 3: last\n.*NCCL fails", capsys.readouterr().err)
+@pytest.mark.parametrize("rank", [0, 2])
+def test_a_checkpoint_or_an_error_is_told_once_by_whichever_worker_sees_it(capsys, rank):
+    (recorder := Recorder((PlainProgress(3),), {"rank": rank})).emit(Checkpoint, step=3, path="last", bytes=1)
+    tell_error(recorder, "bad", damaged="weights")
+    assert capsys.readouterr().err[11:] == f"checkpoint of step 3: last\nelaswave: error: rank {rank}: bad\n"
 
 
 def test_a_closed_stream_does_not_end_the_training():
@@ -192,11 +196,8 @@ def test_members_that_go_after_the_last_step_are_no_news(tmp_path):
 
 
 def test_a_paused_view_is_shown_as_such():
-    line = RunState().observe(
-        {"t": 1.0, "kind": "view", "epoch": 2, "members": [], "paused": True, "reason": "one left"}
-    )
-    assert line is not None
-    assert (line.text, line.tone) == ("0 workers, paused; one left", Tone.BAD)
+    line = RunState().observe({"t": 1.0, "kind": "view", "epoch": 2, "members": [], "paused": True, "reason": "left"})
+    assert (line.text, line.tone) == ("0 workers, paused; left", Tone.BAD)
 
 
 def test_settings_of_a_run_are_written_and_read(tmp_path):
@@ -208,7 +209,7 @@ def test_settings_of_a_run_are_written_and_read(tmp_path):
 def test_a_locale_that_lacks_letters_gets_others_in_their_place():
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii", write_through=True)
     sink = PlainProgress(3, out)
-    sink.emit({"t": 1.0, "kind": "error", "rank": 0, "worker_id": "a", "message": "größer"})
+    sink.emit({"t": 1.0, "kind": "checkpoint", "rank": 0, "step": 3, "path": "größer"})
     assert b"gr\\xf6\\xdfer" in out.buffer.getvalue()
 
 

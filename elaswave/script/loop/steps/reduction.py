@@ -10,8 +10,8 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.reports import Reports, maxima, sparse_rows
 from elaswave.core.recheck.checker import CorruptionResponse
+from elaswave.launch.telling import tell_error
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
 from elaswave.script.loop.buffers.buffers import FirstBatch
 from elaswave.script.loop.collectives.batch_collectives import have_all_results
@@ -160,7 +160,7 @@ class Reduction:
         """
         loop = self._loop
         if is_news and loop.workers.is_first:
-            loop.member.recorder.emit(Error, message=loop.gradients.describe_noise(self._step.number))
+            tell_error(loop.member.recorder, loop.gradients.describe_noise(self._step.number))
         if is_news:
             loop.gradients.is_determinism_checked = (
                 False  # the next check is recorded, and tells noise from carried state

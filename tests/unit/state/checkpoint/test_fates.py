@@ -82,7 +82,7 @@ def test_a_part_that_never_arrives_is_named_with_its_worker(mounts, monkeypatch,
     monkeypatch.setattr(storage, "VISIBLE_S", 0.0)
     mounts.save(1)
     mounts.finish()
-    assert capfd.readouterr().err.count("error: checkpoint of step 1 was not written: rank 0 on ") == 1
+    assert capfd.readouterr().err.count("error: rank 0: checkpoint of step 1 was not written: rank 0 on ") == 1
     assert all("doesn't see the part that rank 1 on " in writer.why_unsaved for writer in mounts.writers)
     mounts.save(2)
     mounts.upload()
