@@ -18,15 +18,17 @@ from torch.utils.data._utils import fetch
 
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.script.data import streams
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.order import Order
 from elaswave.script.data.own_iteration import warn_if_bypassed
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
+from elaswave.script.data.prefetching import Prefetcher, Upcoming
 from elaswave.script.data.seeds import BEFORE_BATCHES, DATA, generators_of, seed_all
-from elaswave.script.data.streams import AsRank, Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
+from elaswave.script.data.sharded_stream import ShardedStream, count_lanes
+from elaswave.script.data.streams import AsRank, Stream, no_batches_error
+from elaswave.script.data.whole_stream import WholeStream
 from elaswave.script.variables.objects import ARRAYS
 from elaswave.script.variables.values import digest_of
 from elaswave.state.mapped_tensors import bytes_of
@@ -172,12 +174,12 @@ class Batches:
     def _open_stream(self) -> Any:
         """Return the reader for iterable data: one that reads only this worker's shards if possible, or else all."""
         loader = self.loader
-        if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
+        if isinstance(loader.dataset, Stream):  # of an integration, which knows how its data is split
             return loader.dataset
         per_step = self._per_step
         if self._ends_with_data:
             return WholeStream(loader, self._seed, per_step, self._begin_pass, by_ranks=self._reader_by_ranks)
-        num_lanes = streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
+        num_lanes = count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
         if num_lanes and self._prefers_lanes:
             warn_if_bypassed(loader)
             return ShardedStream(loader, self._seed, self._upcoming, num_lanes)
@@ -355,7 +357,7 @@ class Batches:
             self.stream.close()  # the run may have the order of an earlier release
         if not self.stream or bookmarks is None:
             return
-        if isinstance(self.loader.dataset, streams.Stream):  # of an integration
+        if isinstance(self.loader.dataset, Stream):  # of an integration
             self.stream.resume(state.get("stream", self.stream.bookmarks))
             return
         had_lanes = isinstance(bookmarks, Mapping)

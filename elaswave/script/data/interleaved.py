@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader, get_worker_info
 
 from elaswave.script.data.epochs import BatchPosition
-from elaswave.script.data.streams import AsRank, Lane, LaneReader, Prefetcher, count_lanes
+from elaswave.script.data.prefetching import Prefetcher
+from elaswave.script.data.sharded_stream import Lane, LaneReader, count_lanes
+from elaswave.script.data.streams import AsRank
 
 
 class Snapshot(NamedTuple):

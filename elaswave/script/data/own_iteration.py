@@ -10,8 +10,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.base.log import log, warn_once
 from elaswave.script.data.generators import OwnGenerators
+from elaswave.script.data.prefetching import LoaderProcessInit
 from elaswave.script.data.seeds import DATA
-from elaswave.script.data.streams import NO_BATCH, LoaderProcessInit
+from elaswave.script.data.streams import NO_BATCH
 
 ITERATION = ("__iter__", "_get_iterator")
 NOT_ITERATED = (

@@ -35,8 +35,10 @@ from elaswave.errors import NotElastic
 from elaswave.script.data.batches import Batches, digest_with_objects
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.own_iteration import IteratedLoader, has_own_iteration
+from elaswave.script.data.prefetching import Upcoming
 from elaswave.script.data.rank_data import RankData
-from elaswave.script.data.streams import Stream, Upcoming, WholeStream, no_batches_error
+from elaswave.script.data.streams import Stream, no_batches_error
+from elaswave.script.data.whole_stream import WholeStream
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, key_of, restoring
 
 IDLE_STEPS_MAX = 4  # after which a further rank's loader is closed

@@ -7,7 +7,8 @@ from torch.utils.data import DataLoader
 
 from elaswave.script.data.batch_size import with_batch_size
 from elaswave.script.data.batches import Batches, digest_of_batch
-from elaswave.script.data.streams import UNREAD_STATE, LaneReader, count_lanes
+from elaswave.script.data.sharded_stream import LaneReader, count_lanes
+from elaswave.script.data.whole_stream import UNREAD_STATE
 from elaswave.state import states
 
 TRIALS_MAX = 8  # sizes with which data is read

@@ -31,7 +31,7 @@ CHECKED_FOR = {
     "communicator/torch_group": "gloo",
     "launch/agent/": "torchrun",
     "launch/restarts/agent/": "torchrun",
-    "script/data/streams": "datasets",
+    **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     "engines/pipeline/": "pipeline",
     "engines/sharded/": "fsdp",
     "engines/deepspeed/": "deepspeed",
@@ -76,7 +76,7 @@ NOT_RELIED_ON = {
     "launch/agent/fork_server.py": "_copier",
     "launch/worker/node_client.py": "_send _send_hello",
     "launch/write_sandbox/folder.py": "_list_writable",
-    "script/data/streams.py": "_iterator",
+    "script/data/whole_stream.py": "_iterator",
     # keys, and parts of names
     "integrations/interface/process_group.py": "_functional_collectives _compile",
     "integrations/unedited/frameworks.py": "_tensor",

@@ -90,7 +90,7 @@ def test_processes_of_the_script_pass_over_signals_to_all_and_heed_their_own(met
 OPEN_LOADER = """
 from torch.utils.data import DataLoader
 from elaswave.launch.worker import notices
-from elaswave.script.data.streams import LoaderProcessInit
+from elaswave.script.data.prefetching import LoaderProcessInit
 
 notices.leave_at_notice(lambda number: None)
 batches = iter(DataLoader(range(99), num_workers=1, worker_init_fn=LoaderProcessInit(None)))

@@ -6,7 +6,7 @@ from typing import ClassVar
 from elaswave.base.log import Notices
 from elaswave.config import Numerics
 from elaswave.script.data.batches import Batches
-from elaswave.script.data.streams import ShardedStream
+from elaswave.script.data.sharded_stream import ShardedStream
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus

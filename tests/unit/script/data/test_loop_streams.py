@@ -15,7 +15,8 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate, get_w
 from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Batches, SeededBatches
 from elaswave.script.data.interleaved import ProcessReader
-from elaswave.script.data.streams import ShardedStream, WholeStream
+from elaswave.script.data.sharded_stream import ShardedStream
+from elaswave.script.data.whole_stream import WholeStream
 
 datasets, distributed = Lazy("datasets"), Lazy("datasets.distributed")
 stateful = Lazy("torchdata.stateful_dataloader")
@@ -129,7 +130,7 @@ def test_a_stream_that_is_split_by_rank_is_refused():
 
 def test_loader_processes_that_would_split_a_stream_again_are_refused(monkeypatch):
     """As if torch had renamed the private variable by which `datasets` knows them."""
-    monkeypatch.setattr("elaswave.script.data.streams.get_worker_info", lambda: "process 1 of 2")
+    monkeypatch.setattr("elaswave.script.data.sharded_stream.get_worker_info", lambda: "process 1 of 2")
     with pytest.raises(ConfigError, match="set num_workers=0"):
         Batches(DataLoader(rows(), 4), 7, ahead, 4).get((0, 0))
 
