@@ -14,7 +14,6 @@ from elaswave.launch.telling import tell_error
 from elaswave.reports.console import Console, PlainProgress
 from elaswave.reports.history import build_history
 from elaswave.reports.state import RunState, RunStatus, Tone
-from elaswave.run.event_fields import Checkpoint
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import read_config, write_config
@@ -168,8 +167,8 @@ def test_the_worker_with_the_lowest_rank_prints_for_all():
 
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_checkpoint_or_an_error_is_told_once_by_whichever_worker_sees_it(capsys, rank):
-    (recorder := Recorder((PlainProgress(3),), {"rank": rank})).emit(Checkpoint, step=3, path="last", bytes=1)
-    tell_error(recorder, "bad", damaged="weights")
+    PlainProgress(3).emit({"t": 1.0, "kind": "checkpoint", "rank": rank, "step": 3, "path": "last"})
+    tell_error(Recorder((PlainProgress(3),), {"rank": rank}), "bad", damaged="weights")
     assert capsys.readouterr().err[11:] == f"checkpoint of step 3: last\nelaswave: error: rank {rank}: bad\n"
 
 
