@@ -17,8 +17,16 @@ PER_WORKER_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful
 """Fields of the state that belong to one worker, or are created again."""
 CHUNK_SIZE = 256  # entries of the log that are serialized together
 OTHER_MODELS_FILE = "other_models.pt"  # in a checkpoint
-LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
-"""Attributes from which the Trainer computes mean losses."""
+
+
+def _first_sums(state: Any) -> dict[str, Any]:
+    """Return the attributes from which a Trainer computes its means, as it sets them before its first step."""
+    return {
+        "_total_loss_scalar": 0.0,
+        "_globalstep_last_logged": state.global_step,
+        "_initial_global_step": state.global_step,
+        "_initial_num_input_tokens_seen": state.num_input_tokens_seen,
+    }
 
 
 def other_modules(trainer: Any) -> dict[str, torch.nn.Module]:
@@ -92,7 +100,7 @@ class Progress:
         self._has_steps_begun = False
         self.is_at_start = False
         self.last_update: Sequence[Any] = None, None
-        for name in (*LOSS_SUMS, "_tr_loss"):  # from an earlier training
+        for name in (*_first_sums(trainer.state), "_tr_loss"):  # from an earlier training
             vars(trainer).pop(name, None)
         trainer.control.should_training_stop = False
 
@@ -106,7 +114,8 @@ class Progress:
         trainer = self._trainer
         names = {field.name for field in dataclasses.fields(trainer.state)} - {*PER_WORKER_FIELDS, "log_history"}
         fields = {name: getattr(trainer.state, name) for name in sorted(names)}
-        sums = {name: getattr(trainer, name) for name in (*LOSS_SUMS, TOKEN_COUNT) if hasattr(trainer, name)}
+        counted = (*_first_sums(trainer.state), TOKEN_COUNT)
+        sums = {name: getattr(trainer, name) for name in counted if hasattr(trainer, name)}
         if hasattr(trainer, "_tr_loss"):
             sums["_tr_loss"] = float(trainer._tr_loss)
         state = {"state": fields, "sums": sums, "flos": trainer.current_flos, "numbers": metric_lists(trainer)}
@@ -145,8 +154,7 @@ class Progress:
         if self._has_steps_begun:
             # A state from before the first step has no `_tr_loss`, until a recovery has loaded it.
             is_at_start = self.is_at_start or not self.is_newcomer
-            start = {"_tr_loss": 0.0, "_total_loss_scalar": 0.0, "_globalstep_last_logged": trainer.state.global_step}
-            self._pending_sums = start | self._pending_sums
+            self._pending_sums = {"_tr_loss": 0.0} | _first_sums(trainer.state) | self._pending_sums
             self.resume()
             self.is_at_start = is_at_start
 
