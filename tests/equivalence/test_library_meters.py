@@ -43,4 +43,4 @@ def test_a_replacement_and_a_resumed_run_have_them(tmp_path):
     for output in killed, resumed:
         assert results_in(output) == healthy, output
         assert {*re.findall(r"without its earlier (.*), which", output)} == {"opaque.*"}, output
-        assert {*re.findall(r"a recent change within (.*): ", output)} == {"buffer"}, output
+        assert {*re.findall(r"extends these variables: (.*)\. They", output)} == {"buffer"}, output
