@@ -136,7 +136,7 @@ LIGHTNING_INTERNALS = Patch(
     name="lightning-internals",
     reads=(
         "lightning.pytorch.trainer.trainer:Trainer.{_accelerator_connector, _checkpoint_connector, _data_connector, "
-        "_logger_connector}",
+        "_logger_connector, _run_sanity_check}",
         "lightning.pytorch.trainer.setup:_init_debugging_flags._val_check_time_interval",
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector._layer_sync",
         "lightning.pytorch.trainer.connectors.data_connector:{_get_distributed_sampler, _parse_num_batches, "

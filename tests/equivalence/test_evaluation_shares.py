@@ -77,6 +77,7 @@ def test_each_rank_of_lightning_runs_the_batches_and_hooks_that_it_runs_with_ddp
         case("batch:2:fit 1", ELASWAVE_SPARES="1"),
         case("evaluation:1:validate 0"),
         case("evaluation:1:sanity 0"),
+        case("evaluation:1:sanity 0", STRATEGY="fsdp"),
         case("evaluation:0:fit 1", SEEDS_BY_RANK="successor"),
         case("evaluation:0:test 4", SEEDS_BY_RANK="successor"),
         case("end:0:fit 2", STRATEGY="fsdp"),

@@ -66,7 +66,6 @@ def histories_in(folder: Path) -> list[list[str]]:
     return [path.read_text().splitlines() for path in sorted(folder.glob("out/rank *"))]
 
 
-@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("framework", "is_sharded", "accumulation", "ranks"),
     [
@@ -83,8 +82,8 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
     places = [(2, "head"), (3, "update"), (4, "evaluation"), (6, "behind"), (7, "batch"), (12, "behind")]
     kills = [(*place, rank, 0) for place, rank in zip(places, cycle(ranks))]
     last = "test" if framework == "trainer" else "prediction"
-    kills += [(0, "start", ranks[0], 0)]
-    kills += [] if is_sharded else [(1, "batch", ranks[1], 0), (8, "save", 0, 0), (12, last, ranks[0], 0)]
+    kills += [(0, "start", ranks[0], 0), (1, "batch", ranks[1], 0)]
+    kills += [] if is_sharded else [(8, "save", 0, 0), (12, last, ranks[0], 0)]
     saving = "killed" if framework == "trainer" else "healthy"  # the other restarts although it has no checkpoints
     saves = "--checkpoint.every_steps=10 --checkpoint.keep=9"
     settings = {"killed": "", "healthy": saves if is_sharded else "", saving: saves}  # sharded files record them
@@ -98,7 +97,7 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
 
 
 @pytest.mark.slow
-@pytest.mark.draw(1, each="program", always=["accelerate-1"])
+@pytest.mark.draw(1, each="program", always=["accelerate-1", "trainer fsdp-3"])
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("program", ["trainer", "lightning", "accelerate", "own_loop", "trainer fsdp"])
 def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):

@@ -21,13 +21,11 @@ def is_catching_up(job: Job) -> bool:
 
 
 def has_begun_with_all(job: Job) -> bool:
-    """Return whether this worker has begun the training together with the others, so that all are at the same line.
+    """Return whether this worker begins the training together with the others, so that all are at the same line.
 
-    Ask only once the job has offered a step.
+    Ask only once the job has offered a step. A sharded job may offer its first step again, to new workers too.
     """
     loop = loop_of(job)
-    if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
-        return loop.status.has_begun_with_all and not loop.replay.has_replayed
     is_first_step = job.member.step == loop.cursor.steps_before + loop.data.request.after
     return loop.status.is_in_step and is_first_step and not loop.is_catching_up
 

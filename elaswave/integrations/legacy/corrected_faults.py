@@ -4,6 +4,7 @@ from elaswave.script.legacy.corrections import (
     BARRIERS,
     BATCH_HOOKS,
     FIRST_RANK,
+    FIRST_STEP,
     GROUP_CONTRACT,
     OWN_LOADERS,
     PROCESS_GROUP,
@@ -14,6 +15,7 @@ from elaswave.script.legacy.corrections import (
 from elaswave.script.legacy.past_faults import Fault, Trait
 
 FAULTS = (
+    Fault("what Lightning's sanity check had changed, after a failure in the first step", FIRST_STEP, Trait.SHARDED),
     Fault("BatchNorm's running statistics, whose rule this run keeps", FIRST_RANK, Trait.FRAMEWORK),
     Fault("training data that Lightning's sanity check changes", FIRST_RANK, Trait.FRAMEWORK),
     Fault("prepared loaders and a replacement's collectives before the training", FIRST_RANK, Trait.FRAMEWORK),

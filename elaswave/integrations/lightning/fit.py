@@ -136,7 +136,8 @@ class Fit:
         trainer = self._trainer
         fit = trainer.fit_loop
         self._follows_sanity_check = self._can_follow_sanity_check()
-        checks = trainer.enable_validation and trainer.num_sanity_val_steps and not fit.epoch_loop.val_loop.restarting
+        is_resumed = fit.epoch_loop.val_loop.restarting
+        checks = trainer.enable_validation and trainer.num_sanity_val_steps and not is_resumed
         if self._follows_sanity_check:
             self._before_fit_loop(partial(self._enter_job, rows))
             if checks and launched.unedited_script:
@@ -147,9 +148,8 @@ class Fit:
         self._enter_job(rows)
         # A new worker would do that check alone, and a resumed run's variables have counted it already.
         job = self._strategy.job
-        if not catching_up.has_begun_with_all(job) and (
-            self._strategy.is_sharded or not catching_up.is_catching_up(job)
-        ):
+        is_late = not catching_up.has_begun_with_all(job)
+        if is_resumed or (is_late and (self._strategy.is_sharded or not catching_up.is_catching_up(job))):
             self._until_teardown.enter_context(shadowed(trainer, num_sanity_val_steps=0))
         elif is_ahead and checks and self._loader is not None:
             self._before_fit_loop(

@@ -57,8 +57,8 @@ class ValidationByRanks:
             return []
         trainer = loop.trainer
         job = world.job_in_training
-        is_of_first_workers = job is not None and self._is_sharded and trainer.sanity_checking
-        with catching_up.unrecorded(job) if job and is_of_first_workers else nullcontext():
+        precedes_first_step = self._is_sharded and trainer.sanity_checking  # a later replacement leaves it out
+        with catching_up.unrecorded(job) if job and precedes_first_step else nullcontext():
             loop._on_evaluation_model_eval()
             loop._on_evaluation_start()
             validation = Validation(loop)

@@ -2,8 +2,8 @@
 
 There a failure may undo a whole step, with its hooks, validation and checkpoint, and the job offers it again.
 
-Only the first workers run the sanity check, and no replacement. `trainer.save_checkpoint` within a validation's batches
-or epoch hooks writes after them.
+The sanity check counts as a part of the first step, so a later replacement leaves it out. `trainer.save_checkpoint`
+within a validation's batches or epoch hooks writes after them.
 """
 
 import copy
@@ -39,11 +39,13 @@ from elaswave.integrations.sharding.states import (
     save_by_shard,
     write_on_main,
 )
+from elaswave.integrations.trainer.attributes import shadowed
 from elaswave.job import Job
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import Undo
 from elaswave.state.checkpoint import folders, storage, updates
+from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 WEIGHTS = "state_dict"  # keys in a Trainer's checkpoint
 OPTIMIZERS = "optimizer_states"
@@ -296,12 +298,15 @@ class RepeatingStepLoader(StepLoader):
             self._undo_next_step()
 
     def _repeat_first_hooks(self, step: Step) -> None:
-        """Run the script's hooks for the start of the training and of the epoch again.
+        """Run the sanity check again, and the script's hooks for the start of the training and of the epoch.
 
         The job had opened the first step before they ran, so it has undone what the script did in them.
         """
         trainer = self._strategy.trainer
         module = trainer.lightning_module
+        # At a sanity check, a progress bar would drop its bar of the training.
+        with shadowed(trainer, callbacks=_without_bars(trainer.callbacks)), restoring(GLOBAL_GENERATORS):
+            trainer._run_sanity_check()
         for hook in ("on_train_start", *(["on_train_epoch_start"] if step.batches.start == 0 else [])):
             for callback in filter(_is_of_script, trainer.callbacks):
                 getattr(callback, hook)(trainer, module)
@@ -339,10 +344,13 @@ def _undo_of(trainer: Any) -> Undo:
     The job undoes the changes to the script's objects.
     """
     loop = trainer.fit_loop.epoch_loop
-    built_in = [callback for callback in trainer.callbacks if not _is_of_script(callback)]
-    deciding = [callback for callback in built_in if not isinstance(callback, ProgressBar)]
+    deciding = [callback for callback in _without_bars(trainer.callbacks) if not _is_of_script(callback)]
     attributes = [*map(vars, (trainer, trainer._logger_connector, *deciding))]
     return Undo({"attributes": attributes, "results": [loop._results, loop.val_loop._results]})
+
+
+def _without_bars(callbacks: list[Any]) -> list[Any]:
+    return [callback for callback in callbacks if not isinstance(callback, ProgressBar)]
 
 
 def _is_of_script(callback: Any) -> bool:

@@ -38,7 +38,8 @@ OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and a
 BATCH_HOOKS = 14  # the one in which a framework's hooks run for each accumulated batch
 GROUP_CONTRACT = 15  # the one in which survivors wait for a failed rank, and gathered objects are copies
 FIRST_RANK = 16  # the one in which batch norms keep rank 0's statistics, and data follow a framework's sanity check
-NEWEST = FIRST_RANK
+FIRST_STEP = 17  # the one in which a repeated first step repeats a framework's sanity check
+NEWEST = FIRST_STEP
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "

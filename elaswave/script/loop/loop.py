@@ -227,7 +227,6 @@ class Loop:
             if not numbers:
                 break  # iterable data: the previous step was the last one after all
             self.ranks.begin_step()
-            self.status.has_offered_step = True
             step = self.open_step(epoch, numbers, ends_epoch=self.data.epochs.ends_epoch(self.member.step + 1))
             if self.data.batches.stream:
                 self.data.batches.stream.begin_step((epoch, numbers[0]), keeps_last=self.engine.has_pending_step)

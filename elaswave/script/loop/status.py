@@ -65,8 +65,6 @@ class LoopStatus:
         main_id: the id of the main worker, until it fails; then of the survivor that leads, until a successor has
             joined.
         is_initial_worker: no worker had a state when this one began, and its loop has not begun yet.
-        has_begun_with_all: this worker has begun the training, or has joined before the script got its first step.
-        has_offered_step: this worker's script has got a step, other than in a replay.
         weight_digests: the digests of all weights after the last step, if they were compared.
         is_left: the script has left its loop within the present step.
         is_behind_loop: the script had gone on beyond its loop when the last step was committed.
@@ -91,8 +89,6 @@ class LoopStatus:
         self.has_skipped_epochs = False
         self.main_id = ""
         self.is_initial_worker = False
-        self.has_begun_with_all = False
-        self.has_offered_step = False
         self.weight_digests = Digests()
         self.num_evaluations = 0  # since the present step began
         self.is_left = False

@@ -19,7 +19,7 @@ TOLD_AS_FAULT = {
     "gathers objects": "gathered objects",
     "`ReduceOp.AVG`": "ReduceOp.AVG",
     "`dcp.save`": "dcp.save",
-    **{words: words for words in ("output folder", "save_state", "last step")},
+    **{words: words for words in ("output folder", "save_state", "last step", "failure in the first step")},
     "different initial weights": "initial weights",
     "divides its data by rank": "divides by rank",
     "its own `get_batch_samples`": "own get_batch_samples",

@@ -47,7 +47,6 @@ class MemberProgress(NamedTuple):
     is_recovering: bool  # the member has not completed its recovery from a failure
     waits_for_ranks: bool
     catch_up_stage: int  # a `CatchUpStage`
-    is_before_first_step: bool  # its script has still to run what a framework does before that step
 
 
 class Admission:
@@ -254,7 +253,6 @@ class Admission:
         """
         replay = self._loop.replay
         ranks = self._loop.ranks
-        status = self._loop.status
         world = self._member.world()
         own_progress = MemberProgress(
             replay.journal.position,
@@ -264,12 +262,9 @@ class Admission:
             not self._member.views.is_recovered,
             ranks.is_waiting,
             ranks.catch_up.stage,
-            (status.is_initial_worker or status.has_begun_with_all) and not status.has_offered_step,
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]
-        if not self._workers.has_state:
-            status.has_begun_with_all = of_source.is_before_first_step
         fewest_lines = min(progress[peer].journal_lines for peer in self._new_members())
         self.ready_signals = {}
         self._expects_signals = fewest_lines < of_source.journal_lines

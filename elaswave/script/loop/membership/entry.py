@@ -220,7 +220,6 @@ class LoopEntry:
         loop.checkpointing.late_refusal.watch()
         state.restore_script_state(loop)
         loop.checkpointing.loaded_state = None
-        loop.status.has_begun_with_all |= loop.status.is_initial_worker
         loop.status.is_initial_worker = False
         loop.optimizer_hooks.has_stepped = False
         loop.engine.num_shared = len(loop.kept.objects)
