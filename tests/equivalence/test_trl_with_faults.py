@@ -19,14 +19,15 @@ warm = warm_starter("support.fake_vllm", "transformers.models.gpt2.modeling_gpt2
 
 
 EVALUATES = {"eval_strategy": "steps", "eval_steps": 2, "per_device_eval_batch_size": 4}
+DIES_IN_EVALUATION = {"kind": "grpo", "steps_per_generation": 4, "num_iterations": 2, "max_steps": 9, **EVALUATES}
 
 
-@pytest.mark.draw(1)
+@pytest.mark.draw(1, always=[json.dumps(DIES_IN_EVALUATION)])
 @pytest.mark.parametrize(
     "arguments",
     [
         {"kind": "grpo", "lora": True, "beta": 0.1, "log_completions": True, "num_completions_to_print": 1},
-        {"kind": "grpo", "steps_per_generation": 4, "num_iterations": 2, "max_steps": 9, **EVALUATES},
+        DIES_IN_EVALUATION,
         {"kind": "rloo", "num_iterations": 2, "max_steps": 6},
         {"kind": "dpo", "lora": True},
     ],

@@ -65,7 +65,7 @@ def tiny_model(dropout):
     set_seed(1)
     sizes = {"vocab_size": len(WORDS), "n_positions": 32, "n_embd": 16, "n_layer": 1, "n_head": 2}
     dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
-    return GPT2LMHeadModel(GPT2Config(**sizes, **dropouts, bos_token_id=0, eos_token_id=0))
+    return GPT2LMHeadModel(GPT2Config(**sizes, **dropouts, bos_token_id=0, eos_token_id=0)).eval()  # as if loaded
 
 
 def make_trainer(kind="grpo", servers="", lora=False, dropout=0.1, prompts=32, bases=(), rewards=(), **arguments):

@@ -36,12 +36,14 @@ def has_caught_up(job: Job) -> bool:
     return (loop.replay.is_following and loop.ranks.catch_up.join_here()) or not loop.is_catching_up
 
 
-def evaluate_once(job: Job, evaluate: Callable[[], list[Any]], bytes_max: int) -> list[Any] | None:
+def evaluate_once(
+    job: Job, evaluate: Callable[[], list[Any]], bytes_max: int, *, undo: Callable[[], None] = lambda: None
+) -> list[Any] | None:
     """Run `evaluate` with all ranks, record its result in the journal for new workers, and return it.
 
-    It is called again if a rank fails meanwhile; see `Ranks.evaluate`. A new worker's replay takes the result from
-    the journal instead, and gets None if that has none. Of a result larger than `bytes_max`, only the shapes are
-    recorded.
+    If a rank fails meanwhile, it is called again after `undo`; see `Ranks.evaluate`. A new worker's replay takes the
+    result from the journal instead, and gets None if that has none. Of a result larger than `bytes_max`, only the
+    shapes are recorded.
     """
     loop = loop_of(job)
     replay = loop.replay
@@ -52,7 +54,7 @@ def evaluate_once(job: Job, evaluate: Callable[[], list[Any]], bytes_max: int) -
         replay.resume()
     else:
         with loop.ranks.unrecorded_wait():
-            result = loop.ranks.evaluate(evaluate)
+            result = loop.ranks.evaluate(evaluate, undo)
         replay.record(ReplayKind.EVALUATION, lambda: replay.encode(result, bytes_max))
     loop.seed_generators(loop.member.step, EVALUATION, loop.status.num_evaluations, AFTER_BATCHES)
     return result

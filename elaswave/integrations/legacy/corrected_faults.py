@@ -15,6 +15,7 @@ from elaswave.script.legacy.corrections import (
 from elaswave.script.legacy.past_faults import Fault, Trait
 
 FAULTS = (
+    Fault("TRL's evaluation metrics after a failure", FIRST_STEP, Trait.FRAMEWORK),
     Fault("what Lightning's sanity check had changed, after a failure in the first step", FIRST_STEP, Trait.SHARDED),
     Fault("BatchNorm's running statistics, whose rule this run keeps", FIRST_RANK, Trait.FRAMEWORK),
     Fault("training data that Lightning's sanity check changes", FIRST_RANK, Trait.FRAMEWORK),

@@ -27,7 +27,7 @@ from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.attributes import mark_attributes, shadowed
-from elaswave.integrations.trainer.evaluation_data import RoundLoader
+from elaswave.integrations.trainer.evaluation_data import RoundLoader, mark_order
 from elaswave.integrations.trainer.generation import unsharded_weights
 from elaswave.integrations.trainer.loaders import EvaluationLoader
 from elaswave.integrations.trainer.metrics import metric_lists
@@ -81,6 +81,7 @@ def _evaluate(
     def evaluate_together() -> list[Any]:
         """Evaluate with all workers, after updating any generation servers; return the output and TRL's metrics."""
         nonlocal output
+        attempt.callback(mark_order(dataloader))
         weights = partial(unsharded_weights, trainer, job) if generation else nullcontext
         with ExitStack() as stack:
             if generation and (servers := generation.find_servers()) is not None:
@@ -90,13 +91,19 @@ def _evaluate(
             output = _Evaluation(trainer, job, dataloader, generation, weights).run(plain_loop)
         return [*output, dict(metric_lists(trainer, "eval"))]
 
-    recorded = catching_up.evaluate_once(job, evaluate_together, PREDICTIONS_MAX)
+    with ExitStack() as attempt:  # closed only if a failure has the evaluation repeated
+        recorded = catching_up.evaluate_once(job, evaluate_together, PREDICTIONS_MAX, undo=attempt.close)
+        attempt.pop_all()
     if recorded is None:
         return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     *fields, metrics = recorded
     metric_lists(trainer, "eval").update(metrics)
-    trainer.gather_function = trainer.accelerator.gather_for_metrics  # as that loop leaves it, which a replay skips
-    return EvalLoopOutput(*fields) if output is None else output
+    if output is not None:
+        return output
+    # A replay skips the Trainer's loop, which leaves these two behind.
+    trainer.gather_function = trainer.accelerator.gather_for_metrics
+    trainer.model.eval()
+    return EvalLoopOutput(*fields)
 
 
 class Prediction(NamedTuple):

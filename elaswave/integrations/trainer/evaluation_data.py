@@ -4,7 +4,7 @@ import copy
 import math
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import cache, partial
 from itertools import chain, cycle, islice, pairwise, zip_longest
 from typing import Any, NamedTuple
@@ -17,8 +17,11 @@ from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import loading_as_rank, rank_loading, role, world
 from elaswave.integrations.interface.own_loaders import has_own_iteration, unread_copy
-from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
+from elaswave.integrations.trainer.attributes import mark_attributes
+from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared, whole_of
+from elaswave.script.data.seeds import generators_of
 from elaswave.script.data.streams import NO_BATCH
+from elaswave.state.rng_resharding import SavedStates
 
 NO_REMAINDER = -1  # Accelerate's value for a last round without padding
 LOADER_OPTIONS = (
@@ -199,6 +202,22 @@ class RoundLoader:
                 has_padding = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
                 has_padding |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
                 yield RoundData(partial(_collated, loader, parts), count if has_padding else NO_REMAINDER)
+
+
+def mark_order(given: Any) -> Callable[[], None]:
+    """Snapshot the epoch and the samplers of an evaluation's loader, and return a function that restores them.
+
+    A sampler with its own generator, as GRPO's, would draw another order for a repeated evaluation.
+    """
+    whole = whole_of(given)
+    loader = whole.base_dataloader if is_prepared(whole) else whole
+    samplers = [getattr(loader, name, None) for name in ("sampler", "batch_sampler")]
+    samplers += [getattr(sampler, "sampler", None) for sampler in samplers]
+    holders = [holder for holder in (whole, loader, *samplers) if hasattr(holder, "__dict__")]
+    undo = ExitStack()
+    undo.callback(mark_attributes(*holders))
+    undo.callback(SavedStates(generators_of(holders)).restore)
+    return undo.close
 
 
 def _has_distributed_sampler(loader: Any) -> bool:

@@ -6,7 +6,7 @@ from elaswave.script.loop.steps.step import Step
 
 TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
 # Logged with an underscore, as metrics are, but they are counts.
-COUNTERS = ("_tokens", "_flos", "_items", "_num_tokens")
+COUNTERS = ("_tokens", "_flos", "_items", "_num_tokens", "_training")
 
 
 def is_trl_trainer(trainer: Any) -> bool:

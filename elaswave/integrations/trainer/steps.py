@@ -132,6 +132,9 @@ class TrainerSteps:
         yield from self._compute_batches(model, step)
         if not step.whole:
             raise StepAbandoned
+        # A replay computes no batches, which set the model's mode. By that mode, TRL chooses the metrics that it logs.
+        if bool(step.means.get("_training", trainer.model.training)) != trainer.model.training:
+            trainer.model.train(not trainer.model.training)
         # The stock Trainer sums these counts over all ranks, though tensor-parallel ranks have the same batch.
         trainer.state.num_input_tokens_seen = self._tokens_before + int(step.total("_tokens")) * self._tensor_size
         trainer.current_flos += step.total("_flos") * self._tensor_size
@@ -275,7 +278,7 @@ class TrainerSteps:
                 trainer.accelerator.gradient_state._set_sync_gradients(substep + 1 == self.substeps_in(step))
                 loss = loss + trainer.training_step(model, inputs, items)
             flos = float(trainer.floating_point_ops(inputs))
-        step.log(_flos=flos, loss=loss * loss_factor)
+        step.log(_flos=flos, _training=trainer.model.training, loss=loss * loss_factor)
         if counted and number in self._counts and counted == _versions_in(inputs):
             trainer.state.num_input_tokens_seen += self._counts[number][1]
         else:

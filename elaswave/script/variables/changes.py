@@ -285,6 +285,21 @@ class Changes:
         values = present.by_path
         return {path for path in self.skipped_paths if path in values and values[path].digest != UNKNOWN}
 
+    def _shifted_entries(self, present: Values, changes: Sequence[Change]) -> set[str]:
+        """Return the paths of the entries that the training has added to lists which skipped steps have left shorter.
+
+        The same index leads to another object in the process that sends `changes`, as in Accelerate's list of loaders.
+        """
+        assert self._baseline is not None
+        unsent = {change.path: change.digest for change in changes if not change.is_sent}
+        return {
+            path
+            for path, value in present.by_path.items()
+            if value.holder and type(value.holder.thing) is list and path not in self._baseline.digests
+            if (holder := value.holder.path) in self.skipped_paths and holder in unsent
+            if unsent[holder] != present.by_path[holder].digest
+        }
+
     # -- setting values ------------------------------------------------------------------------------------------
 
     def _apply(
@@ -304,7 +319,7 @@ class Changes:
         unassigned_paths = list[str]()
         warned_of = list[str]()
         replaced = set[str]()  # paths whose objects are others now, with all their parts
-        for change in changes:
+        for change in without_paths(changes, self._shifted_entries(present, changes)):
             value = _counterpart(present, change)
             if change.holder in replaced:
                 replaced.add(change.path)

@@ -8,6 +8,7 @@ from elaswave.script.legacy.past_faults import Trait, notice_for
 
 MANUAL = "".join((Path(__file__).parents[3] / page).read_text() for page in ("docs/upgrading.md", "CHANGELOG.md"))
 TOLD_AS_FAULT = {
+    "a trainer of TRL": "evaluation metrics",
     "has BatchNorm": "running statistics",
     "sanity check": "sanity check",
     "prepared with the Trainer's accelerator": "prepared loaders",

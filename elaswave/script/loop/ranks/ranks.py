@@ -353,10 +353,11 @@ class Ranks:
 
     # -- places that need all ranks ----------------------------------------------------------------------------
 
-    def evaluate(self, work: Callable[[], Any]) -> Any:
+    def evaluate(self, work: Callable[[], Any], undo: Callable[[], None]) -> Any:
         """Run a framework's evaluation, snapshot each rank's variables at its end, and return its result.
 
         If a rank fails in it, the others restore the script's variables, wait for the replacement, and all begin again.
+        `undo` restores the framework's own objects before that wait, as the replacement gets their state.
         """
         loop = self._loop
         workers = loop.workers
@@ -382,6 +383,7 @@ class Ranks:
             if counts:
                 self.snapshots.commit()
                 return result
+            undo()
             loop.status.num_evaluations = num_before
 
     def after_recovery(self) -> None:

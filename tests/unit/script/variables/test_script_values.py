@@ -169,6 +169,17 @@ def test_what_is_not_sent_is_named(capsys):
     assert "keeps its own best, count," in capsys.readouterr().err
 
 
+def test_a_list_that_skipped_steps_have_left_shorter_keeps_its_new_entries():
+    survivor, newcomer = (SimpleNamespace(loaders=[SimpleNamespace(epoch=0)]) for _ in range(2))
+    changes = Changes(ScriptState.SHARE)
+    changes.begin({"": newcomer}, ())
+    survivor.loaders = [SimpleNamespace(epoch=epoch, file=sys.stdin) for epoch in (5, 1, 0)]
+    newcomer.loaders.append(SimpleNamespace(epoch=0))  # it stands for the survivor's last one
+    changes.skipped_paths = {*Values({"": survivor}).by_path}
+    changes.restore(sent(changes.stored({"": survivor}, ())), {"": newcomer}, (), None)
+    assert [loader.epoch for loader in newcomer.loaders] == [5, 0]
+
+
 def test_only_what_all_survivors_have_alike_is_sent():
     survivors, newcomers = [[5, 7, 9, UNKNOWN], [5, 8, 9, UNKNOWN]], [[5, 1, 9, 3], [5, 1, 1, 3]]
     assert differing_columns(survivors, newcomers) == [2]
