@@ -14,7 +14,7 @@ names the strategy, TRL's trainers that generate, and a run that an earlier rele
 """
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -28,6 +28,7 @@ from elaswave.script.data.order import length_of
 from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import compared
+from elaswave.script.data.seeds import generators_of
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, SavedStates, restoring
 
 __all__ = [
@@ -82,6 +83,11 @@ class LoaderHook:
 
 def has_stream(loader: Any) -> bool:
     return isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset)
+
+
+def mark_generators(holders: Sequence[Any]) -> Callable[[], None]:
+    """Snapshot the random generators that loaders or samplers hold, and return a function that restores them."""
+    return SavedStates(generators_of(holders)).restore
 
 
 def unread_copy(loader: Any) -> Any:

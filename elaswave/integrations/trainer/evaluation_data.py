@@ -16,12 +16,10 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import loading_as_rank, rank_loading, role, world
-from elaswave.integrations.interface.own_loaders import has_own_iteration, unread_copy
+from elaswave.integrations.interface.own_loaders import has_own_iteration, mark_generators, unread_copy
 from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared, whole_of
-from elaswave.script.data.seeds import generators_of
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.state.rng_resharding import SavedStates
 
 NO_REMAINDER = -1  # Accelerate's value for a last round without padding
 LOADER_OPTIONS = (
@@ -216,7 +214,7 @@ def mark_order(given: Any) -> Callable[[], None]:
     holders = [holder for holder in (whole, loader, *samplers) if hasattr(holder, "__dict__")]
     undo = ExitStack()
     undo.callback(mark_attributes(*holders))
-    undo.callback(SavedStates(generators_of(holders)).restore)
+    undo.callback(mark_generators(holders))
     return undo.close
 
 
