@@ -100,7 +100,10 @@ def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob,
     job.wait_running(job.wait_members(list(job.wait_size(1, since).values()), since)["epoch"], 1, since)
     assert not [event for event in job.events if event["kind"] == "went_back" or event.get("recomputed")]
 
-    since = take(grow(), signal.SIGKILL)
+    others = grow()
+    # A node that has left watches for a while whether the job gets empty, as it does when it goes back.
+    assert [job.ended(agent) for agent in job.agents[1:4]] == [0, 0, 0], job.story()
+    since = take(others, signal.SIGKILL)
     went_back = job.wait("went_back", since)
     assert 0 < went_back["to"] <= went_back["step"] < went_back["to"] + 8
     job.finish(fault_free, [0, 0, 0, 0, *[-signal.SIGKILL] * 3])
