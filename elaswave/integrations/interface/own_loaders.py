@@ -37,6 +37,7 @@ __all__ = [
     "has_own_iteration",
     "has_stream",
     "loader_of_job",
+    "mark_generators",
     "sampler_of_present_rank",
     "unread_copy",
     "without_own_iteration",
