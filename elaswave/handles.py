@@ -22,7 +22,8 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.engines.pipeline.data.torch_dataset import Collate
     from elaswave.engines.pipeline.engine import PipelineEngine
     from elaswave.engines.pipeline.execution.loss import LossSum
-    from elaswave.engines.pipeline.handles import Attempt, ModelHandle, OptimizerHandle
+    from elaswave.engines.pipeline.handles import Attempt, ModelHandle
+    from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
     from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
 
 
@@ -134,7 +135,7 @@ class PipelineCalls:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
             sharded = job.shard(lambda groups: torch.optim.AdamW(groups, lr=1e-3), pipeline)
         """
-        from elaswave.engines.pipeline.handles import OptimizerHandle
+        from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
 
         engine = self._layers_to_train("job.shard", needs_model=True)
         return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
