@@ -9,7 +9,6 @@ effect on the script's own draws. If a dataset draws nothing, `repeatable = True
 """
 
 import hashlib
-import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -277,9 +276,9 @@ def as_indexed_dataset(dataset: Any, train_batch_size: int, seed: int = 0, colla
     """
     if hasattr(dataset, "sample") and collate is None:
         return dataset
-    if isinstance(dataset, DataLoader) and dataset.batch_size is not None:
-        why = "each batch of the DataLoader counts as one sample; pass its data set, and set training.train_batch_size"
-        warnings.warn(why, stacklevel=3)
+    if isinstance(dataset, DataLoader) and dataset.batch_sampler is not None:  # one without batches yields samples
+        remedy = "pass loader.dataset, give its collate_fn as collate=, and set training.train_batch_size"
+        raise ConfigError("dataset", type(dataset).__name__, f"the job makes the batches itself; {remedy}")
     if isinstance(dataset, IterableDataset) or (hasattr(dataset, "__iter__") and not hasattr(dataset, "__getitem__")):
         return StreamDataset(dataset, train_batch_size, seed, collate)
     if hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__"):

@@ -144,9 +144,14 @@ def test_a_stream_that_draws_is_read_once():
     assert as_indexed_dataset(NoisyLines(), 4).batch([0, 1, 9])[1].tolist() == [0, 1, 9]
 
 
-def test_a_loader_of_batches_is_warned_of():
-    with pytest.warns(UserWarning, match="each batch of the DataLoader counts as one sample; pass its data set"):
-        as_indexed_dataset(DataLoader(Squares(), 4), 2)
+@pytest.mark.parametrize("batches", [{}, {"batch_size": 4}, {"batch_sampler": [[0, 1], [2, 3]]}])
+def test_a_loader_of_batches_is_refused(batches):
+    with pytest.raises(ConfigError, match=r"'DataLoader': the job makes the batches itself; pass loader.dataset"):
+        as_indexed_dataset(DataLoader(Squares(), **batches), 2)
+
+
+def test_a_loader_without_batches_is_a_stream_of_samples():
+    assert as_indexed_dataset(DataLoader(Squares(), batch_size=None), 2).batch([0, 1, 2])[1].shape == (3,)
 
 
 @pytest.mark.parametrize("make", [Augmented, Shuffled, NoisyLines, lambda: iter(Shuffled())])
