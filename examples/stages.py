@@ -48,7 +48,8 @@ def main():
     )
     data = [sample(tokenizer, country) for country in CAPITALS]
     config = ew.Config(
-        training={"steps": args.steps, "train_batch_size": 4, "micro_batch_size": 2}, parallelism={"stages": 2}
+        training={"steps": args.steps, "train_batch_size": 4, "micro_batch_size": 2, "clip_norm": 1.0},
+        parallelism={"stages": 2},
     )
 
     with ew.join(config) as job:

@@ -193,7 +193,8 @@ class Training(Section):
     loop accumulates gradients in 32 bits in place of 64, with half the GPU memory and traffic. `fast`: float32
     accumulation, and any GPU kernels."""
     clip_norm: Annotated[float, Field(ge=0)] = 1.0
-    """Largest gradient norm; 0 disables clipping."""
+    """Largest gradient norm of a pipeline; 0 disables clipping. A script's own optimizer is clipped only if this is
+    given, or if the run that it resumes was clipped."""
     precision: Precision = Precision.FP32
     """Compute precision: `fp32` or `bf16`."""
     denormals: Annotated[Denormals, Field(repr=False)] = Denormals.AUTO  # see `Data.encoding`

@@ -179,11 +179,15 @@ def check_squares(config: Config) -> None:
         raise ConfigError("training.micro_batch_size", size, "squared gradients per sample need 1")
 
 
+class ConfiguredOptimizer(partial[torch.optim.Optimizer]):
+    """Makes the optimizer that a config describes. Unlike a script's own, it gets the config's default clipping."""
+
+
 def optimizer_maker(config: Optimizer) -> MakeOptimizer:
     """Return a function that makes the configured optimizer for some parameters, after checking its options."""
     if config.name == "adamw":
         _check_options(torch.optim.AdamW, config.options, {"betas", "eps", "weight_decay"})
-        return partial(
+        return ConfiguredOptimizer(
             torch.optim.AdamW if config.options else AdamW,
             lr=config.lr,
             betas=(config.beta1, config.beta2),
@@ -193,7 +197,7 @@ def optimizer_maker(config: Optimizer) -> MakeOptimizer:
         )
     kind = OPTIMIZERS.get(config.name) or import_named("optimizer.name", config.name, ("adamw", *OPTIMIZERS))
     _check_options(kind, config.options)
-    return partial(kind, lr=config.lr, **config.options)
+    return ConfiguredOptimizer(kind, lr=config.lr, **config.options)
 
 
 def _check_options(

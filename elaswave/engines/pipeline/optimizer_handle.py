@@ -10,6 +10,7 @@ from elaswave.config import Decay
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
+    ConfiguredOptimizer,
     Schedule,
     ScheduledOptions,
     check_squares,
@@ -61,6 +62,9 @@ class OptimizerHandle:
         self._engine = engine
         table = model.stage.layers.parameter_table
         config = engine.member.config
+        is_of_config = isinstance(make, ConfiguredOptimizer)
+        self._has_given_clipping = is_of_config or "clip_norm" in config.training.model_fields_set
+        self.inherit_clipping(0.0)
         if isinstance(make, torch.optim.Optimizer):
             if groups is not None:
                 raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
@@ -87,6 +91,18 @@ class OptimizerHandle:
             model.stage.enable_squares(self.measures, config.training.train_batch_size)
         self._settings = self._describe_settings()
         engine.optimizer = self
+
+    def inherit_clipping(self, clip_norm: float) -> bool:
+        """Clip as this training has done so far, unless the config decides that; return whether it is inherited.
+
+        The member's config takes the value, and so do the checkpoints that it writes.
+        """
+        if self._has_given_clipping:
+            return False
+        member = self._engine.member
+        training = member.config.training.model_copy(update={"clip_norm": clip_norm})
+        member.config = member.config.model_copy(update={"training": training})
+        return True
 
     def _options(
         self,
