@@ -41,6 +41,7 @@ class Manifest:
         model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
         attempt: the name of the one save that all the checkpoint's files come from.
         counts_draws: a pipeline's dropout draws anew at each call in a layer; false if an earlier release began it.
+        release: the release that wrote a pipeline's checkpoint; empty for 0.5.0 and earlier ones.
     """
 
     step: int
@@ -57,6 +58,7 @@ class Manifest:
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
     counts_draws: bool = False
+    release: str = ""
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]
