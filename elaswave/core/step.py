@@ -20,7 +20,7 @@ from elaswave.core.joining import take_rank
 from elaswave.core.main_worker import restart_with_main_worker
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
-from elaswave.errors import Damaged, Dismissed, PeerLost
+from elaswave.errors import ConfigError, Damaged, Dismissed, PeerLost
 from elaswave.launch import mailbox
 from elaswave.launch.worker import arrival, sandbox_hooks, successor
 from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
@@ -28,6 +28,10 @@ from elaswave.run.events import StepPart
 from elaswave.run.run_folder import end_probation
 
 NCCL_PROBATION_STEPS_MAX = 100  # that a fallback may throw away if NCCL is slow to form
+NO_STEP = (
+    "its block has ended without an update, so the step would repeat for ever. Call `step()` of the handle that "
+    "job.shard has returned, not of your own optimizer, in every attempt; to stop, use `break`"
+)
 
 Attempt = TypeVar("Attempt")
 Gather = Callable[[list[Any]], Reports]  # this member's report -> the reports of all
@@ -40,7 +44,11 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
 
     A spare waits in here until it is needed. A worker that leaves early, or was never needed, exits in here: code after
     the loop runs only on workers that have trained to the end.
+
+    Raises ConfigError if two attempts in a row end with neither a commit nor a recovery. A script may skip one, as to
+    evaluate first.
     """
+    was_skipped = False
     try:
         member.engine.prepare()
         take_rank(member)
@@ -61,12 +69,18 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
             if member.leavers:  # the last recovery has made it safe for further ones to leave
                 change_members(member)
                 continue
+            step_before = member.step
+            recovery_before = member.last_recovery
             try:
                 yield make_attempt()
             except GeneratorExit:
                 if ending.is_generator_left_by_choice():
                     ending.leave_loop(member)
                 raise
+            is_skipped = member.step == step_before and member.last_recovery is recovery_before and not member.has_left
+            if is_skipped and was_skipped:
+                raise ConfigError("attempt", f"step {member.step + 1}", NO_STEP)
+            was_skipped = is_skipped
     except Dismissed as dismissed:
         ending.note_dismissal(member, dismissed)
     sys.exit(ending.exit_status(member))  # the job continues or has ended without this worker

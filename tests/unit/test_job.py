@@ -1,5 +1,7 @@
 """A script's handle of its job: what it offers, and that a job trains either layers or a loop."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from torch import nn
@@ -12,10 +14,11 @@ from elaswave.run.events import Phase
 TOLD = {"device", "is_main", "loss", "member", "rank", "size", "step"}
 OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "position", "resume_epoch", "save", "share", "steps"}
 OF_LAYERS = {"attempts", "pipeline", "shard"}
+QUIET = "--run.progress=false"
 
 
 def quiet() -> ew.Config:
-    return ew.load_config(None, ["--run.progress=false"])
+    return ew.load_config(None, [QUIET])
 
 
 def test_it_offers_what_the_manual_names():
@@ -56,6 +59,26 @@ def test_around_the_training_of_layers_calls_work_or_are_refused(tmp_path):
                 sharded.step()
         use("has ended", lambda: job.pipeline(net, data))
     use("has ended", lambda: job.pipeline(net, data))
+
+
+@pytest.mark.parametrize("habit", ["forgets", "breaks in the block", "breaks after the block", "skips once"])
+def test_attempts_without_a_step_are_an_error_unless_the_script_goes_on(habit):
+    net, data = nn.Sequential(nn.Linear(2, 1)), TensorDataset(torch.ones(8, 2), torch.ones(8, 1))
+    sizes = ["--training.steps=3", "--training.train_batch_size=2", "--training.micro_batch_size=1"]
+    error = pytest.raises(ConfigError, match=r"step 2.*`step\(\)` of the handle that job.shard")
+    with error if habit == "forgets" else nullcontext(), ew.join(ew.load_config(None, [QUIET, *sizes])) as job:
+        model = job.pipeline(net, data, loss=nn.MSELoss())
+        sharded = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+        for count, attempt in enumerate(job.attempts()):
+            with attempt:
+                if count == 1 and habit == "breaks in the block":
+                    break
+                model.forward_backward(attempt.micro_batches)
+                if count == 0 or (count > 1 and habit == "skips once"):
+                    sharded.step()
+            if count == 1 and habit == "breaks after the block":
+                break
+    assert job.step == (3 if habit == "skips once" else 1)
 
 
 def test_it_may_be_left_without_training():
