@@ -84,9 +84,7 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
     elif faults is not None:
         # One agent, no emulated hosts. Only the script knows its steps and layout, so those limits are lifted.
         limits = scenario.limits_of(config, arguments.runs, workers, 1, 0)
-        limits = replace(
-            limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, stages=workers, copies=workers, checked=False
-        )
+        limits = replace(limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, stages=workers, copies=workers)
         scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
     port = preflight.usable_port(arguments.port)
     folder = run_folder.create(arguments.runs, arguments.name or Path(arguments.script).stem, option="--runs")

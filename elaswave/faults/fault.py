@@ -79,7 +79,6 @@ class Limits:
     steps: int
     copies: int
     free_bytes: int  # on the disk of the run folder
-    checked: bool = True  # every step's vote detects damaged memory
     model_name: str = ""  # see `MISSING_POINTS`
 
 

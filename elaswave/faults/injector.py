@@ -105,7 +105,7 @@ class Injector:
             self._watch_backward(step, job)
 
     def _check_engine(self, job: Member) -> None:
-        """Raise LaunchError if a fault names a phase that the job's engine lacks.
+        """Raise LaunchError for a fault that the job's engine cannot have.
 
         This runs at the first point, before any step: the script has chosen its engine by then.
         """

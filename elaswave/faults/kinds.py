@@ -21,6 +21,7 @@ from pydantic import Field
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.process_watch import ProcessWatch
+from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.errors import LaunchError
 from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, index_refusals
 from elaswave.faults.hosts import find_router
@@ -149,13 +150,15 @@ class Flip(Fault):
         yield from super().refusals()
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
-        """Yield the invalid keys with their remedies, also if the job has no snapshots or doesn't detect bit flips."""
+        """Yield the invalid keys with their remedies, also if the job has no snapshots."""
         yield from super().refusals_for(job)
         if self.target is Target.COPY and not (job.copies and job.workers > 1):
             yield "target", "nobody holds snapshots: see snapshot.copies"
-        if not job.checked:
-            problem = "nobody would notice: only a pipeline that `elaswave launch` starts is checked for flipped bits"
-            yield "what", problem
+
+    def refusals_for_engine(self, model_name: str) -> Iterator[Refusal]:
+        yield from super().refusals_for_engine(model_name)
+        if model_name in (DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME):
+            yield "what", "nobody would notice: only a pipeline is checked for flipped bits"
 
 
 class Slowdown(Fault):

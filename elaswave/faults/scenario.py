@@ -44,7 +44,7 @@ from typing import Any
 from pydantic import ConfigDict, SerializeAsAny, ValidationError
 
 from elaswave.base.spelling import closest_name, did_you_mean
-from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, read_toml
+from elaswave.config import Config, read_toml
 from elaswave.config.section import Section
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Victim
@@ -164,7 +164,7 @@ def check_limits(path: str, faults: Sequence[Fault], limits: Limits) -> None:
 
 
 def check_engine(path: str, faults: Sequence[Fault], model_name: str) -> None:
-    """Raise ConfigError for the first fault at a phase that this job's engine lacks."""
+    """Raise ConfigError for the first fault that this job's engine cannot have, as at a phase that it lacks."""
     _raise_first_refusal(path, faults, (fault.refusals_for_engine(model_name) for fault in faults))
 
 
@@ -190,6 +190,5 @@ def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts
         steps=config.training.steps,
         copies=config.snapshot.copies,
         free_bytes=shutil.disk_usage(existing).free,
-        checked=config.model.name not in (DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME),
         model_name=config.model.name,
     )

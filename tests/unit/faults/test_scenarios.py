@@ -20,7 +20,7 @@ from elaswave.faults.coordination import FaultRequests, agree_on_victims, reques
 from elaswave.faults.external_injector import ExternalInjector, choose_victims
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
-from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_limits, limits_of, load
+from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_engine, check_limits, limits_of, load
 from elaswave.reports.ranks import RankState
 from elaswave.run.events import Kind, Recorder
 
@@ -34,6 +34,13 @@ def test_a_bit_flip_is_refused_for_a_job_that_would_not_detect_it():
     limits = limits_of(config, Path(), workers=2, agents=1, hosts=0)
     with pytest.raises(ConfigError, match="nobody would notice"):
         check_limits("s.toml", (Fault(what=What.FLIP, ranks=(1,), phase="vote"),), limits)
+
+
+def test_the_workers_of_a_script_decide_by_their_engine_whether_a_bit_may_flip():
+    flips = (Fault(what=What.FLIP, ranks=(1,), phase="forward"),)
+    check_engine("s.toml", flips, Config().model.name)
+    with pytest.raises(ConfigError, match="only a pipeline is checked"):
+        check_engine("s.toml", flips, LOOP_MODEL_NAME)
 
 
 @pytest.mark.parametrize(("name", "phase"), [(DEEPSPEED_MODEL_NAME, "migrate"), (LOOP_MODEL_NAME, "vote")])
