@@ -36,7 +36,7 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
     names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
     names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
     has_user_code = any(":" in name for name in names)  # the user's classes are named as module:Class
-    if has_user_code or any(_is_slow(config, source) for _, source, _ in text_sources):
+    if has_user_code or config.optimizer.groups or any(_is_slow(config, source) for _, source, _ in text_sources):
         _try_out_in_child(config, USER_CODE_TIMEOUT_S if has_user_code else None, say)
 
 
@@ -86,6 +86,16 @@ def _child_main(config: Config, folder: str, answer: Connection) -> None:
     answer.send(config_error)
 
 
+def _try_groups(config: Config) -> None:
+    """Match the config's parameter groups with the names of the model's parameters."""
+    from elaswave.engines.pipeline.build import configured_groups, optimizer_maker
+    from elaswave.engines.pipeline.execution.layers import Layers
+    from elaswave.engines.pipeline.models.build import build_model
+
+    layers = Layers(build_model(config.model, config.training.seed), seed=config.training.seed)
+    configured_groups(config.optimizer, layers.parameter_table.parameters, optimizer_maker(config.optimizer))
+
+
 def try_out(config: Config) -> None:
     """Create the config's data and objects, as every worker does at its start; raises any error of the user's code."""
     for key, names in (("run.loggers", config.run.loggers), ("run.callbacks", config.run.callbacks)):
@@ -100,6 +110,8 @@ def try_out(config: Config) -> None:
         from elaswave.engines.pipeline.models.build import build_model
 
         build_model(config.model, config.training.seed)
+    if config.optimizer.groups:
+        _try_groups(config)
     if any(":" in source for _, source, _ in data_sources(config)):
         from elaswave.engines.pipeline.data.dataset import build_dataset
 

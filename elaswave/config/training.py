@@ -230,6 +230,17 @@ class Decay(StrEnum):
     ALL = "all"
 
 
+class ParameterGroup(Section):
+    """Parameters with a learning rate or weight decay of their own."""
+
+    names: Annotated[tuple[str, ...], Field(min_length=1)]
+    """Shell patterns for the parameters' names in checkpoints, such as `*embed*`."""
+    lr: Annotated[float, Field(ge=0)] | None = None
+    """Peak learning rate of the group."""
+    weight_decay: Annotated[float, Field(ge=0)] | None = None
+    """Weight decay of the whole group, also of its vectors."""
+
+
 class Optimizer(Section):
     """The optimizer and its learning-rate schedule.
 
@@ -264,6 +275,9 @@ class Optimizer(Section):
     """`adamw`: decoupled weight decay."""
     decay: Decay = Decay.MATRICES
     """Parameters that weight decay applies to: `matrices` (no vectors such as biases) or `all`."""
+    groups: Annotated[tuple[ParameterGroup, ...], Field(repr=False)] = ()  # see `Data.encoding`
+    """[Parameter groups](pipeline.md#groups): each has `names`, a list of patterns such as `*embed*`, and its own `lr`
+    or `weight_decay`. A parameter is in the first group that matches."""
 
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:

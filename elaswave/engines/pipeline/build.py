@@ -3,7 +3,8 @@
 A script's optimizer keeps its groups. They may contain parameters of the modules given to `job.pipeline`, or of
 `model.parameters()`, which needs memory for the whole model. A function that makes the optimizer gets two groups: the
 matrices, and all other parameters with `weight_decay` 0. With `optimizer.decay = "all"`, all are in the first. With
-`groups=`, parameters with equal options form one group, and missing options are the optimizer's defaults.
+`groups=`, parameters with equal options form one group, and missing options are the optimizer's defaults. The groups of
+`optimizer.groups` follow the two default ones; one without a `weight_decay` is split like them.
 
 A run resumes with the same groups in any order. Other groups must train the same parameters, and have had equal state,
 such as step counts.
@@ -24,6 +25,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from types import MethodType
 from typing import TYPE_CHECKING, Any
@@ -33,12 +35,13 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from elaswave.base.log import log
 from elaswave.base.plugins import Registry, import_named
-from elaswave.config import Config, Optimizer, Precision, Rates, Training
+from elaswave.config import Config, Decay, Optimizer, Precision, Rates, Training
 from elaswave.engines.pipeline.data.dataset import Dataset, task_span_of
 from elaswave.engines.pipeline.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.pipeline.data.torch_dataset import SeededLoading, SeedSample
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.loss import LossSum, count_elements
+from elaswave.engines.pipeline.execution.parameter_table import Parameter
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.errors import ConfigError
@@ -49,12 +52,13 @@ from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.norm import rate_at
 from elaswave.state.rng_resharding import Streams
 from elaswave.state.zero.adamw import AdamW
-from elaswave.state.zero.schema import MakeOptimizer, Options, options_of
+from elaswave.state.zero.schema import Groups, MakeOptimizer, Options, groups_by_decay, options_of, tiny_optimizer
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
 
 PROBES = 8  # samples that are inspected to find how many targets a sample has
+NAMES_SHOWN = 4  # parameters from each end of the model that an error names as examples
 Batch = tuple[Any, Any]
 Split = Callable[[torch.Tensor], Batch]
 OPTIMIZERS: Mapping[str, type[torch.optim.Optimizer]] = Registry("optimizer.name", {"sgd": torch.optim.SGD})
@@ -215,6 +219,35 @@ def _check_options(
         if name not in known_options:
             why = f"unknown option; known here: {', '.join(known_options)}"
             raise ConfigError(f"optimizer.options.{name}", value, why)
+
+
+def configured_groups(config: Optimizer, parameters: Sequence[Parameter], make: MakeOptimizer) -> Groups:
+    """Return the parameter groups that a config describes, for the optimizer that `make` makes.
+
+    Raises ConfigError for a pattern that takes no parameter, and for an option that the optimizer would ignore.
+    """
+    names = [parameter.name for parameter in parameters if parameter.is_trained]
+    own_options: dict[str, Mapping[str, float]] = {}
+    for number, group in enumerate(config.groups):
+        options = group.model_dump(exclude={"names"}, exclude_none=True)
+        taken = set(own_options)
+        for pattern in group.names:
+            matches = {name for name in names if fnmatchcase(name, pattern)}
+            if matches <= taken:
+                raise ConfigError(f"optimizer.groups.{number}.names", pattern, _why_unused(matches, names))
+            own_options |= dict.fromkeys(matches - taken, options)
+        for option in options.keys() - tiny_optimizer(make, groups_by_decay(parameters)).defaults.keys():
+            why = "the optimizer has no such option; leave it out"
+            raise ConfigError(f"optimizer.groups.{number}.{option}", options[option], why)
+    return groups_by_decay(parameters, every=config.decay is Decay.ALL, own_options=own_options)
+
+
+def _why_unused(matches: AbstractSet[str], names: Sequence[str]) -> str:
+    """Explain why a pattern with these `matches` among the trained parameters' `names` takes none of them."""
+    if matches:
+        return "earlier groups take all that it matches; put the narrower group first"
+    examples = dict.fromkeys([*names[:NAMES_SHOWN], *names[-NAMES_SHOWN:]])
+    return f"matches no trained parameter; it must match a whole name, such as {', '.join(examples)}"
 
 
 Schedule = Callable[[torch.optim.Optimizer], Any] | LRScheduler

@@ -6,7 +6,6 @@ from functools import partial
 import torch
 
 from elaswave.base.log import log
-from elaswave.config import Decay
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import finish_step
 from elaswave.engines.pipeline.build import (
@@ -14,6 +13,7 @@ from elaswave.engines.pipeline.build import (
     Schedule,
     ScheduledOptions,
     check_squares,
+    configured_groups,
     is_scheduler,
     schedule_for_script_optimizer,
     scheduler_copier,
@@ -65,6 +65,9 @@ class OptimizerHandle:
         is_of_config = isinstance(make, ConfiguredOptimizer)
         self._has_given_clipping = is_of_config or "clip_norm" in config.training.model_fields_set
         self.inherit_clipping(0.0)
+        if config.optimizer.groups and (groups is not None or isinstance(make, torch.optim.Optimizer)):
+            why = "the script has groups of its own; leave these out, or give job.shard a function without groups="
+            raise ConfigError("optimizer.groups", [group.names for group in config.optimizer.groups], why)
         if isinstance(make, torch.optim.Optimizer):
             if groups is not None:
                 raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
@@ -74,7 +77,7 @@ class OptimizerHandle:
         elif groups is not None:
             chosen_groups = schema.groups_by_choice(table.parameters, groups)
         else:
-            chosen_groups = schema.groups_by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
+            chosen_groups = configured_groups(config.optimizer, table.parameters, make)
         if is_scheduler(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
