@@ -6,6 +6,8 @@ import torch
 from support.training import MiniJob, Starter, digests, fault, history_of
 
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
+from elaswave.state.zero.skipping import lagging_in
 
 SCRIPT = "support.unseeded"
 SAVED = 4
@@ -32,6 +34,7 @@ def test_all_begin_with_the_weights_and_buffers_of_the_lowest_rank_and_end_with_
     assert digests(history) == reference
     assert len(history.faults) == 2
     start = folders.path_of_step(folder / "three" / folders.SUBFOLDER, SAVED)
+    assert lagging_in(read_manifest(start).scalars), "some weights were skipped, as they had no gradient"
     words = (*WORDS, f"--checkpoint.resume={start}", "--parallelism.stages=2")
     with MiniJob(starter, folder / "resumed", workers=2, overrides=words, module=SCRIPT) as job:
         assert digests(job.wait()) == {step: digest for step, digest in reference.items() if step > SAVED}

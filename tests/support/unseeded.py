@@ -30,9 +30,24 @@ class Noise(nn.Module):
         return (x + self.noise) * self.scale
 
 
+class WithRareShift(nn.Linear):
+    """Adds weights of which each has a gradient in some steps only, and there in few micro-batches."""
+
+    def __init__(self) -> None:
+        super().__init__(16, 16)
+        self.shifts = nn.ParameterList(torch.randn(16) for _ in range(8))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        output = super().forward(x)
+        for column, shift in enumerate(self.shifts):
+            if (is_rare := x[:, column : column + 2].sum(1, keepdim=True) == 0).any():
+                output = output + is_rare * shift
+        return output
+
+
 def net() -> nn.Sequential:
     torch.manual_seed(SEED if _first() else os.getpid())
-    first, last = nn.Linear(16, 16), nn.Linear(16, 4)
+    first, last = WithRareShift(), nn.Linear(16, 4)
     nn.init.orthogonal_(first.weight)
     last.bias.requires_grad_(False)
     return nn.Sequential(first, nn.Dropout(0.2), Noise(), last)

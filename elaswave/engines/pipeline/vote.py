@@ -52,6 +52,7 @@ class Vote:
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
         expert_loads: tokens per expert, of all routers with a bias that is updated.
+        without_gradient: the indices of the parameters that no member has a gradient for.
     """
 
     losses: tuple[float, ...]
@@ -64,6 +65,7 @@ class Vote:
     fit: tuple[int, ...] = ()
     renormalized_rows: tuple[int, ...] = ()
     expert_loads: tuple[int, ...] = ()
+    without_gradient: tuple[int, ...] = ()
 
     @property
     def loss(self) -> float:
@@ -105,6 +107,7 @@ class Ballot:
         gradient_spans: per micro-batch, the (start, stop) layer ranges whose gradients are in this worker's sums.
         digests: the digest of this worker's shard as it arrived, by its index; signed or unsigned, only the 64 bits
             matter.
+        with_gradient: the indices of the parameters for which this worker has summed a gradient, even one of zeros.
     """
 
     losses: Mapping[int, float]
@@ -117,6 +120,7 @@ class Ballot:
     fit: Sequence[int] | np.ndarray = ()
     renormalized_rows: Sequence[int] | np.ndarray = ()
     expert_loads: Sequence[int] | np.ndarray = ()
+    with_gradient: Collection[int] = ()
 
 
 class VoteSize(NamedTuple):
@@ -128,6 +132,7 @@ class VoteSize(NamedTuple):
     num_fits: int = 0
     num_row_words: int = 0
     num_experts: int = 0
+    num_parameters: int = 0
 
 
 class _Sections:
@@ -137,7 +142,8 @@ class _Sections:
         """Split the flat buffer of a step's all-reduce, or new zeros, into its fields; five are per micro-batch."""
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
-        lengths += [size.num_row_words, size.num_experts, size.num_shards]
+        lengths += [size.num_row_words, size.num_experts]
+        lengths += [math.ceil(size.num_parameters / ROWS_PER_WORD), size.num_shards]
         self.values = np.zeros(sum(lengths), np.int64) if values is None else values
         (
             self.num_losses,
@@ -151,6 +157,7 @@ class _Sections:
             self.fit,
             self.renormalized_rows,
             self.expert_loads,
+            self.with_gradient,
             self.digests,
         ) = np.split(self.values, np.cumsum(lengths[:-1]))
 
@@ -178,6 +185,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
     sections.expert_loads[:] = ballot.expert_loads
+    sections.with_gradient.view(np.uint16)[list(ballot.with_gradient)] = 1  # 16 bits count the members
     for shard, digest in ballot.digests.items():
         sections.digests[shard] = signed(unsigned(digest))
     return torch.from_numpy(sections.values)
@@ -189,6 +197,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
     _check_counted_once(sections, size)
     weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
     damaged_weights, damaged_snapshots = sections.damages.tolist()
+    members_with_gradient = sections.with_gradient.view(np.uint16)[: size.num_parameters]
     return Vote(
         losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
         correction=targets_per_step / weight if weight else 0.0,
@@ -200,6 +209,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         fit=tuple(sections.fit.tolist()),
         renormalized_rows=tuple(sections.renormalized_rows.tolist()),
         expert_loads=tuple(sections.expert_loads.tolist()),
+        without_gradient=tuple(np.flatnonzero(members_with_gradient == 0).tolist()),
     )
 
 

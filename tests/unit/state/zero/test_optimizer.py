@@ -10,12 +10,14 @@ from support.rules import decaying
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from elaswave.base.ranges import intersect
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer, runs_in_shard
 from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover
+from elaswave.state.zero.snapshots import ShardSnapshot
 
 LAYERS = (700, 515)
 SIZE = sum(LAYERS)
@@ -226,6 +228,52 @@ def test_scalars_are_the_same_on_every_shard():
     assert len({json.dumps(dict(optimizer.state().scalars)) for optimizer in optimizers}) == 1
 
 
+WEIGHTS = tuple(itertools.pairwise((0, 100, 300, 301, 650, 700, 900, 1100, SIZE)))
+
+
+def skipped_in_step(step: int) -> list[tuple[int, int]]:
+    """Weights 0 and 5 start late together, 7 never has a gradient, and the others lack one now and then."""
+    draws = torch.rand(len(WEIGHTS), generator=torch.Generator().manual_seed(step)).tolist()
+    draws[0] = draws[5] = float(step > 3)
+    draws[7] = 0.0
+    return [weight for weight, draw in zip(WEIGHTS, draws, strict=True) if draw < 0.3]
+
+
+@pytest.mark.parametrize("name", sorted(OPTIMIZERS.keys() - {"counting"}))  # that one needs all gradients in torch
+def test_weights_without_a_gradient_are_skipped_as_in_torch_by_owners_holders_and_resumed_shards(name):
+    parameters = {weight: nn.Parameter(initial()[slice(*weight)].clone()) for weight in WEIGHTS}
+    decayed = [parameters[weight] for weight in WEIGHTS if intersect([weight], DECAYED)]
+    others = [parameters[weight] for weight in WEIGHTS if not intersect([weight], DECAYED)]
+    in_torch = OPTIMIZERS[name]([{"params": decayed}, {"params": others, "weight_decay": 0.0}])
+    for step in range(1, STEPS + 1):
+        for group in in_torch.param_groups:
+            group["lr"] = rate(step)
+        for weight, parameter in parameters.items():
+            parameter.grad = None if weight in skipped_in_step(step) else gradient(step)[slice(*weight)] * 0.7
+        in_torch.step()
+    wanted = torch.cat([parameter.detach() for parameter in parameters.values()])
+    all_scalars = []
+    for ranges in (((0, SIZE),), ((50, 333), (800, 1111)), ()):
+        owner = sharded(name, ranges)
+        holder = ShardSnapshot(ranges, owner.rule.schema.kinds, owner.rule)
+        holder.state_target().copy_(owner.state().raw)
+        holder.accept(0, owner.state().scalars)
+        for step in range(1, STEPS + 1):
+            slot = owner.step(pick(gradient(step), ranges), 0.7, skipped=skipped_in_step(step))
+            owner.commit()
+            holder.update_target(1).copy_(pick(gradient(step), ranges))
+            holder.accept_update(step, slot.scalars, 0.7)
+            (holder.apply_update if step % 3 == 0 else holder.apply_update_in_place)()
+            assert torch.equal(holder.state(step).raw, slot.raw)
+            if step in (2, 6):
+                owner = ShardedOptimizer(rule(name), ranges)
+                owner.staging().raw.copy_(slot.raw)
+                owner.adopt(step, json.loads(json.dumps(slot.scalars)))
+        assert torch.equal(owner.state().tensors[MASTER], pick(wanted, ranges))
+        all_scalars.append(owner.state().scalars)
+    assert all_scalars[0] == all_scalars[1] == all_scalars[2]
+
+
 def test_unknown_versions_are_errors():
     optimizer = ShardedOptimizer(rule("sgd"), ((0, 4),))
     with pytest.raises(KeyError):
@@ -257,6 +305,31 @@ class Normalised(torch.optim.Optimizer):
 def test_optimizers_that_are_not_elementwise_are_refused(make):
     with pytest.raises(ConfigError, match=r"optimizer\.name"):
         discover(make)
+
+
+class ByShape(torch.optim.Optimizer):
+    """Centres the gradients of the parameters that `is_special` picks, and is plain SGD for flat ones."""
+
+    def __init__(self, params, is_special, lr):
+        super().__init__(params, {"lr": lr})
+        self.is_special = is_special
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                p -= group["lr"] * (p.grad - p.grad.mean() if self.is_special(p) else p.grad)
+
+
+@pytest.mark.parametrize("lr", [0.1, 0.0], ids=["a rate", "the start of a warm-up"])
+@pytest.mark.parametrize(
+    "is_special",
+    [lambda p: p.ndim == 2, lambda p: p.ndim > 3, lambda p: p.ndim > 1 and min(p.shape) >= 128],
+    ids=["matrices", "kernels", "large matrices"],
+)
+def test_optimizers_that_treat_some_shapes_apart_are_refused(is_special, lr):
+    with pytest.raises(ConfigError, match=r"treats matrices differently.*use an elementwise optimizer"):
+        discover(of(ByShape, is_special=is_special, lr=lr))
 
 
 @pytest.mark.parametrize("shard", SHARDS)
