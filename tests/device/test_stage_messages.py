@@ -15,7 +15,7 @@ import torch
 import elaswave as ew
 from elaswave.communicator.dynamic import Communicator
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
-from elaswave.engines.pipeline.execution.messages import message_tag
+from elaswave.engines.pipeline.execution.messages import Parcel, message_tag
 from elaswave.engines.pipeline.planner.timetable import Transfer
 from elaswave.errors import PeerLost
 
@@ -85,15 +85,16 @@ def echo() -> Iterator[Echo]:
         yield Echo(job.member.communicator)
 
 
-def outputs() -> list[torch.Tensor]:
-    hidden = torch.arange(30_000.0).view(100, 300).to(DEVICE).requires_grad_()
+def outputs() -> Parcel:
+    hidden = torch.arange(30_000.0).view(100, 300).to(DEVICE)
     tokens = torch.arange(7).to(DEVICE)
-    return [(2 * hidden).t(), tokens[1:], tokens > 2, hidden.detach()[0, 3].bfloat16(), tokens[:0]]
+    tensors = (2 * hidden).t(), tokens[1:], tokens > 2, hidden[0, 3].bfloat16(), tokens[:0]
+    return Parcel(tensors, (True, False, False, False, False), ["any", "form"])
 
 
-def round_trip(echo: Echo, tensors: list[torch.Tensor]) -> tuple[tuple[torch.Tensor, ...], tuple[bool, ...]]:
+def round_trip(echo: Echo, parcel: Parcel) -> Parcel:
     messages = echo.messages()
-    messages.send(tensors, 1, OUT)
+    messages.send(parcel, 1, OUT)
     echo.answer()
     received = messages.receive(IN)
     messages.finish()
@@ -105,14 +106,14 @@ def test_tensors_of_any_kind_arrive_and_only_their_digests_reach_the_host(echo: 
     round_trip(echo, sent)  # makes the tables of digests, which stay
     before = pretend.counts()
     with pretend.no_waits():
-        received, takes_gradient = round_trip(echo, sent)
+        received = round_trip(echo, sent)
     after = pretend.counts()
     assert (after.bytes_in - before.bytes_in, after.bytes_out - before.bytes_out) == (0, 16)
-    assert takes_gradient == (True, False, False, False, False)
-    for tensor, original in zip(received, sent, strict=True):
+    assert (received.takes_gradient, received.form) == (sent.takes_gradient, sent.form)
+    for tensor, original in zip(received.tensors, sent.tensors, strict=True):
         assert (tensor.dtype, tensor.storage_offset(), tensor.is_contiguous()) == (original.dtype, 0, True)
         assert torch.equal(tensor.cpu(), original.detach().cpu())
-    assert round_trip(echo, []) == ((), ())
+    assert round_trip(echo, Parcel()).tensors == ()
 
 
 def test_neither_the_host_nor_the_computation_waits_for_a_send(echo: Echo):

@@ -152,6 +152,9 @@ def data_member(data: bytes) -> None:
     link.on_event(select.EPOLLIN)
 
 
+HEADER = b'[[[0,[2,3]],[4,[]]],[true,false],[[[3,1],[]],["tuple",0,1],[]]]'
+
+
 def activations(data: bytes) -> None:
     """The header of a message between pipeline stages."""
     import torch
@@ -321,7 +324,7 @@ PARSERS = {
     "intruders into a connection of nodes": Parser(control_intruder, (ProtocolError,), (bytes(40), *_MESSAGES)),
     "strangers to a worker": Parser(data_stranger, (), (_GREETING, _GREETING + bytes(32))),
     "frames between workers": Parser(data_member, (), (_FRAMES,)),
-    "activations": Parser(activations, (ProtocolError,), ((1).to_bytes(8, "little") + bytes(64),)),
+    "activations": Parser(activations, (ProtocolError,), (bytes(8) + (99).to_bytes(8, "little") + HEADER.ljust(99),)),
     "rows of members": Parser(read_row, (ProtocolError,), (b'[1, {"a": null}]',)),
     "checkpoints": Parser(checkpoint_manifest, (ConfigError,), (_MANIFEST.to_json().encode(),)),
     "configurations": Parser(lambda data: load(_file("config.toml", data)), (ConfigError,), _tomls("train")),

@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.messages import Parcel, allocate_for_header, encode_header, pack
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, set_streams
 from elaswave.state.numerics.flat_sums import Accumulator
@@ -135,6 +136,13 @@ def whole_stage(layers: Layers | None = None, **options: Any) -> Stage:
     return hold(stage, range(stage.layers.num_layers))
 
 
+def carried(parcel: Parcel) -> Parcel:
+    """What another worker receives of a message."""
+    payload, received = allocate_for_header(encode_header(parcel))
+    payload.copy_(pack(parcel.tensors))
+    return received
+
+
 def compute_forward(
     members: Mapping[int, Stage] | Sequence[Stage],
     way: Way,
@@ -143,12 +151,10 @@ def compute_forward(
     step: int = 1,
 ) -> float:
     """Take a micro-batch through the segments of its way; returns its part of the loss."""
-    received: tuple[torch.Tensor, ...] = ()
-    flags: tuple[bool, ...] = ()
+    received = Parcel()
     for member, start, stop in way:
-        outputs = members[member].forward(step, micro_batch, start, stop, received, flags, missing)
-        received, flags = tuple(x.detach().clone() for x in outputs), tuple(x.requires_grad for x in outputs)
-    return received[0].item()
+        received = carried(members[member].forward(step, micro_batch, start, stop, received, missing))
+    return received.tensors[0].item()
 
 
 def compute_backward(
@@ -159,11 +165,10 @@ def compute_backward(
     step: int = 1,
 ) -> None:
     """The way back for gradients of inputs, down to the lowest missing layer."""
-    gradients: tuple[torch.Tensor, ...] = ()
+    gradients = Parcel()
     for member, start, stop in reversed(way):
         if stop > missing[0][0]:
-            found = members[member].backward_input(step, micro_batch, start, stop, gradients)
-            gradients = tuple(x.clone() for x in found)
+            gradients = carried(members[member].backward_input(step, micro_batch, start, stop, gradients))
 
 
 def compute_weights(

@@ -171,6 +171,7 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
         targets_per_step=train.train_batch_size * source.targets_per_sample,
         checkpointing=train.activation_checkpointing,
     )
+    stage.may_be_cut = config.parallelism.stages > 1
     stage.loss.samples_per_step = train.train_batch_size
     stage.loss.load_batch = source.batch
     return stage

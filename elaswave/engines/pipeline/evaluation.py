@@ -27,12 +27,12 @@ from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.execution.loss import IGNORED
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,
+    Parcel,
     allocate_for_header,
     encode_header,
     message_tag,
     pack,
 )
-from elaswave.engines.pipeline.execution.modules import as_argument, as_tuple
 from elaswave.engines.pipeline.planner.plan import Task
 from elaswave.launch.telling import tell_error
 from elaswave.run.event_fields import HeldOut
@@ -72,7 +72,7 @@ def count_correct(output: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor
 
     Both are 0 if the output has no class scores.
     """
-    scores = output[0] if isinstance(output, tuple) else output
+    scores = output[0] if isinstance(output, tuple | list) else output
     if not _are_class_scores(scores, targets):
         return torch.zeros(()), torch.zeros(())
     is_correct = scores.argmax(-1).flatten() == copy_to_device(targets, scores.device).flatten()
@@ -187,21 +187,20 @@ class Evaluation:
             self._send(task, number, output)
         else:
             targets = source.batch(ids)[1]
-            output = output if isinstance(output, Mapping) else as_argument(as_tuple(output))
             loss, count = stage.loss.sum_and_count(output, targets)
             loss, correct, classified = member.communicator.read([loss, *count_correct(output, targets)])
             row.copy_(row.new_tensor([loss.item(), count.weight, correct.item(), classified.item()]))
         self._engine.poll()
 
-    def _send(self, task: Task, edge: int, output: Any) -> None:
+    def _send(self, task: Task, edge: int, output: Parcel) -> None:
         """Start to send the activations of segment `edge` to the next stage, once earlier ones were received."""
         world = self._member.world()
         peer = task.segments[edge + 1].member
         tag = message_tag(task.micro_batch, edge, back=False)
-        tensors = self._member.communicator.read([tensor.detach() for tensor in as_tuple(output)])
+        tensors = self._member.communicator.read(output.tensors)
         self._await_receipts(tick_of(task, edge))
         receipt = world.irecv(torch.empty(1), peer, message_tag(task.micro_batch, edge, back=True))
-        sends = [world.isend(encode_header(tensors), peer, tag), world.isend(pack(tensors), peer, tag + 1)]
+        sends = [world.isend(encode_header(output), peer, tag), world.isend(pack(tensors), peer, tag + 1)]
         self._unconfirmed.append((tick_of(task, edge + 1), [*sends, receipt]))
 
     def _await_receipts(self, tick: float) -> None:
@@ -212,14 +211,14 @@ class Evaluation:
         while self._unconfirmed and self._unconfirmed[0][0] < tick:
             self._member.world().wait(self._unconfirmed.popleft()[1])
 
-    def _receive(self, task: Task, edge: int) -> Any:
+    def _receive(self, task: Task, edge: int) -> Parcel:
         """Receive the previous stage's activations, the output of segment `edge`, and acknowledge them."""
         world = self._member.world()
         peer = task.segments[edge].member
         tag = message_tag(task.micro_batch, edge, back=False)
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         world.recv(header, peer, tag)
-        payload, tensors, _ = allocate_for_header(header)
+        payload, parcel = allocate_for_header(header)
         world.recv(payload, peer, tag + 1)
         world.send(torch.zeros(1), peer, message_tag(task.micro_batch, edge, back=True))
-        return as_argument(tensors)
+        return parcel

@@ -19,7 +19,7 @@ overlap's gain, and the cost of the digests, have not been measured.
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NoReturn
 
 import torch
@@ -33,7 +33,7 @@ from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,
     SENT_AT,
-    Received,
+    Parcel,
     decode_header,
     encode_header,
     message_tag,
@@ -52,8 +52,7 @@ class Message:
     is_outgoing: bool
     header: torch.Tensor
     header_handle: PendingMessage | None = None  # None until this member sends it, or begins to receive it
-    tensors: Received = ()
-    takes_gradient: tuple[bool, ...] = ()
+    parcel: Parcel = field(default_factory=Parcel)
     computed: torch.Event | None = None  # the tensors to be sent are complete
     finished: torch.Event | None = None
     digests: torch.Tensor | None = None  # the sender's, and that of what has arrived; on the host when it is finished
@@ -94,13 +93,13 @@ class DeviceMessages:
         self._arrived: dict[int, Message] = {}
         self._last_computed: torch.Event | None = None
 
-    def send(self, tensors: Sequence[torch.Tensor], peer: int, tag: int) -> None:
+    def send(self, parcel: Parcel, peer: int, tag: int) -> None:
         """Send tensors that the present stream computes, without waiting; they must not change until `finish`."""
         message = self._unsent.pop(tag)
-        message.header.copy_(encode_header(tensors))
+        message.header.copy_(encode_header(parcel))
         message.header[SENT_AT] = round(1e9 * SYSTEM.wall())
         message.header_handle = self._group.isend(message.header, peer, tag)
-        message.tensors = tuple(tensor.detach() for tensor in tensors)
+        message.parcel = parcel
         message.computed = record_event(self._stream.device)
         self._last_computed = message.computed
         self.progress()
@@ -108,13 +107,13 @@ class DeviceMessages:
     def has_arrived(self, tag: int) -> bool:
         return tag in self._arrived
 
-    def receive(self, tag: int) -> tuple[Received, tuple[bool, ...]]:
-        """Wait for tensors, to be used in the present stream; also returns which of them take a gradient."""
+    def receive(self, tag: int) -> Parcel:
+        """Wait for tensors, to be used in the present stream."""
         self._wait_until(lambda: self.has_arrived(tag))
         message = self._arrived.pop(tag)
-        for tensor in message.tensors:
+        for tensor in message.parcel.tensors:
             tensor.record_stream(torch.accelerator.current_stream())
-        return message.tensors, message.takes_gradient
+        return message.parcel
 
     def finish(self) -> None:
         """Wait for all transfers, so that none runs beside an operation of another NCCL communicator."""
@@ -146,10 +145,10 @@ class DeviceMessages:
         """Queue a message's tensors and their digest for sending, to start once the device has computed them."""
         assert message.computed is not None
         self._stream.wait_event(message.computed)
-        for tensor in message.tensors:
+        for tensor in message.parcel.tensors:
             tensor.record_stream(self._stream)
-        tensors = [*map(flat, message.tensors)]
-        message.tensors = ()
+        tensors = [*map(flat, message.parcel.tensors)]
+        message.parcel = Parcel()
         self._launch(_as_bytes(message.peer, [*tensors, self._digest(tensors, message.header)]), [])
 
     def _post_receive(self, message: Message) -> None:
@@ -159,9 +158,10 @@ class DeviceMessages:
         alignment.
         """
         device = self._stream.device
-        shapes, message.takes_gradient = decode_header(message.header)
-        message.tensors = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
-        tensors = [*map(flat, message.tensors)]
+        shapes, parcel = decode_header(message.header)
+        allocated = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
+        message.parcel = parcel._replace(tensors=allocated)
+        tensors = [*map(flat, message.parcel.tensors)]
         sent_digest = torch.empty(1, dtype=torch.int64, device=device)
         self._launch([], _as_bytes(message.peer, [*tensors, sent_digest]))
         message.digests = begin_to_fetch(torch.cat([sent_digest, self._digest(tensors, message.header)]))

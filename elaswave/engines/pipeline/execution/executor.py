@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Mapping, 
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from itertools import product, zip_longest
+from itertools import compress, product, zip_longest
 from typing import Any
 
 import torch
@@ -20,16 +20,17 @@ from elaswave.engines.pipeline.execution.loss import TargetCount, describe_micro
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,
     SENT_AT,
-    Received,
-    Shapes,
+    Parcel,
+    Tensors,
     allocate_for_header,
     allocate_payload,
+    decode_header,
     encode_header,
     message_tag,
     pack,
     shapes_of,
 )
-from elaswave.engines.pipeline.execution.stage import Stage, Tensors
+from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Task
 from elaswave.engines.pipeline.planner.timetable import Op, OpKind
 from elaswave.errors import NumericsError, PeerLost
@@ -166,8 +167,7 @@ class Executor:
         # Sends that wait for a copy from the device, each after the event that ends its copy.
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []
-        self._gradient_shapes: dict[SegmentKey, Shapes] = {}  # shapes of the gradients that the next stage will send
-        self._expected_gradients: dict[SegmentKey, tuple[PendingMessage, Received]] = {}
+        self._expected_gradients: dict[SegmentKey, tuple[PendingMessage, Tensors]] = {}  # receives posted early
         self._losses: dict[int, tuple[float | torch.Tensor, TargetCount]] = {}
         self._losses_arrived: torch.Event | None = None  # all losses have reached the host
         stage.loss.has_single_samples = stage.sums_squares(step)
@@ -216,21 +216,18 @@ class Executor:
     def _forward(self, op: Operation) -> None:
         """Receive a micro-batch's activations, run this worker's layers, and send the output on or keep the loss."""
         stage = self._stage
-        received: Received = ()
-        takes_gradient: tuple[bool, ...] = ()
-        if op.previous_member is not None:
-            received, takes_gradient = self._receive_activation(op, op.previous_member)
+        received = Parcel() if op.previous_member is None else self._receive_activation(op, op.previous_member)
         began = stage.timer.now()
         with self._mark_part(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
-            outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, takes_gradient, op.missing)
+            outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, op.missing)
         self._note_time(FORWARD, op, began)
         if op.next_member is None:
             if stage.device == CPU:
-                loss = outputs[0].item()
+                loss = outputs.tensors[0].item()
                 stage.check_loss(loss, self._step, op.micro_batch)
                 self._losses[op.micro_batch] = stage.loss.to_nominal(loss), stage.loss.count
             else:
-                on_device = stage.loss.to_nominal(outputs[0].detach().double())
+                on_device = stage.loss.to_nominal(outputs.tensors[0].double())
                 self._losses[op.micro_batch] = begin_to_fetch(on_device), stage.loss.count
                 self._losses_arrived = record_event(stage.device)
         self._note_computed(FORWARD, op, range(op.start, op.stop))
@@ -240,7 +237,7 @@ class Executor:
 
     def _backward_input(self, op: Operation) -> None:
         """Compute the input gradients of this worker's layers, and send them back; queue the weight gradients."""
-        gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
+        gradients = Parcel() if op.next_member is None else self._receive_gradient(op, op.next_member)
         began = self._stage.timer.now()
         with self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
             at_once = op.weights_follow and not op.sends_gradient  # nobody waits, so nothing is postponed
@@ -255,7 +252,7 @@ class Executor:
         self._note_computed(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
         self._between_operations()
         if op.previous_member is not None and op.sends_gradient:
-            self._send_gradient(op, op.previous_member, input_gradients)
+            self._send_parcel(input_gradients, op.previous_member, op.tag(op.segment - 1, back=True))
 
     def _backward_weight(self, op: Operation) -> None:
         """Compute the queued weight gradients up to those of `op`, unless that was done while waiting for a message."""
@@ -321,62 +318,53 @@ class Executor:
 
     # -- messages ----------------------------------------------------------------------------------------------
 
-    def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
-        """Wait for the activations from the previous stage; return them, and which of them require a gradient."""
+    def _receive_activation(self, op: Operation, peer: int) -> Parcel:
+        """Wait for the activations from the previous stage, and return them."""
         tag = op.tag(op.segment - 1, back=False)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         was_idle = self._wait(self._group.irecv(header, peer, tag))
-        payload, views, takes_gradient = allocate_for_header(header, pinned=self._stage.host_copies is not None)
-        self._wait(self._group.irecv(payload, peer, tag + 1))  # a payload has the tag after its header's
+        parcel = self._receive_payload(header, peer, tag)
         if was_idle:
             self._stage.timer.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
-        return views, takes_gradient
+        return parcel
 
-    def _receive_gradient(self, op: Operation, peer: int) -> Received:
+    def _receive_gradient(self, op: Operation, peer: int) -> Parcel:
         """Wait for the gradients of this operation's outputs from the next stage, and return them."""
         tag = op.tag(op.segment, back=True)
         if self._device_messages is not None:
-            return self._receive_on_device(self._device_messages, tag)[0]
-        handle, views = self._expected_gradients.pop((op.micro_batch, op.start), None) or self._post_gradient_receive(
-            op, peer
-        )
+            return self._receive_on_device(self._device_messages, tag)
+        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
+        self._wait(self._group.irecv(header, peer, tag))
+        if (op.micro_batch, op.start) not in self._expected_gradients:
+            return self._receive_payload(header, peer, tag)
+        handle, views = self._expected_gradients.pop((op.micro_batch, op.start))
         self._wait(handle)
-        return views
+        return decode_header(header)[1]._replace(tensors=views)
 
-    def _post_gradient_receive(self, op: Operation, peer: int) -> tuple[PendingMessage, Received]:
-        """Begin to receive the gradients of this worker's output activations from the next stage."""
-        payload, views = allocate_payload(
-            self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
-        )
-        return self._group.irecv(payload, peer, op.tag(op.segment, back=True)), views
+    def _receive_payload(self, header: torch.Tensor, peer: int, tag: int) -> Parcel:
+        """Wait for the tensors that a header describes; they have the tag after the header's."""
+        payload, parcel = allocate_for_header(header, pinned=self._stage.host_copies is not None)
+        self._wait(self._group.irecv(payload, peer, tag + 1))
+        return parcel
 
-    def _receive_on_device(self, messages: DeviceMessages, tag: int) -> tuple[Received, tuple[bool, ...]]:
+    def _receive_on_device(self, messages: DeviceMessages, tag: int) -> Parcel:
         """Wait for tensors from another device, computing postponed weight gradients until they have arrived."""
         self._between_operations()
         while self._postponed and not messages.has_arrived(tag):
             self._compute_postponed()
         return messages.receive(tag)
 
-    def _send_activation(self, op: Operation, peer: int, outputs: Tensors) -> None:
-        """Start to send activations to the next stage, and note the shapes of the gradients that will return."""
-        tag = op.tag(op.segment, back=False)
-        if self._device_messages is not None:
-            self._device_messages.send(outputs, peer, tag)
-            return
-        self._send_tensors(outputs, peer, tag + 1, encode_header(outputs))
+    def _send_activation(self, op: Operation, peer: int, outputs: Parcel) -> None:
+        """Start to send activations to the next stage."""
+        self._send_parcel(outputs, peer, op.tag(op.segment, back=False))
         key = op.micro_batch, op.start
-        with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
-        tied = self._stage.tied_gradient_shapes(*key)
-        self._gradient_shapes[key] = [*shapes_of(with_gradient), *tied]
-        if tied:  # post the receive now: these gradients may be too large for the transport to buffer
-            self._expected_gradients[key] = self._post_gradient_receive(op, peer)
-
-    def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
-        """Start to send the gradients of this operation's inputs to the previous stage."""
-        send = self._send_tensors if self._device_messages is None else self._device_messages.send
-        send(gradients, peer, op.tag(op.segment - 1, back=True))
+        if self._device_messages is None and (tied := self._stage.tied_gradient_shapes(*key)):
+            # Post the receive now: these gradients may be too large for the transport to buffer.
+            shapes = [*compress(shapes_of(outputs.tensors), outputs.takes_gradient), *tied]
+            payload, views = allocate_payload(shapes, pinned=self._stage.host_copies is not None)
+            self._expected_gradients[key] = self._group.irecv(payload, peer, op.tag(op.segment, back=True) + 1), views
 
     def _finish_sending(self) -> None:
         """Complete this worker's outstanding sends of activations and gradients to other pipeline stages."""
@@ -386,21 +374,22 @@ class Executor:
         self._send_copied_to_host(wait=True)
         self._group.wait(self._sends)
 
-    def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
-        """Send tensors once the host has them; the header, if any, has the previous tag."""
-        if self._stage.host_copies is None:
-            self._send_with_header(header, pack(tensors), peer, tag)
-            return
-        payload, views = allocate_payload(shapes_of(tensors), pinned=True)
-        arrived = self._stage.host_copies.begin(zip(views, (tensor.detach() for tensor in tensors), strict=True))
-        self._awaiting_host.append((arrived, partial(self._send_with_header, header, payload, peer, tag)))
+    def _send_parcel(self, parcel: Parcel, peer: int, tag: int) -> None:
+        """Start to send a message from device to device, or else once the host has its tensors."""
+        if self._device_messages is not None:
+            self._device_messages.send(parcel, peer, tag)
+        elif self._stage.host_copies is None:
+            self._send_with_header(encode_header(parcel), pack(parcel.tensors), peer, tag)
+        else:
+            payload, views = allocate_payload(shapes_of(parcel.tensors), pinned=True)
+            arrived = self._stage.host_copies.begin(zip(views, parcel.tensors, strict=True))
+            send = partial(self._send_with_header, encode_header(parcel), payload, peer, tag)
+            self._awaiting_host.append((arrived, send))
 
-    def _send_with_header(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
-        """Start to send a payload, after its header if it has one; the header gets the time, and the tag before."""
-        if header is not None:
-            header[SENT_AT] = self._stage.timer.wall_ns()
-            self._send(header, peer, tag - 1)
-        self._send(payload, peer, tag)
+    def _send_with_header(self, header: torch.Tensor, payload: torch.Tensor, peer: int, tag: int) -> None:
+        """Start to send a header, which gets the time, and its payload."""
+        header[SENT_AT] = self._stage.timer.wall_ns()
+        self._sends += [self._group.isend(header, peer, tag), self._group.isend(payload, peer, tag + 1)]
 
     def _send_copied_to_host(self, *, wait: bool) -> None:
         """Send the tensors whose copy from the device to the host is complete; with `wait`, wait for all copies."""
@@ -408,9 +397,6 @@ class Executor:
             arrived, send = self._awaiting_host.popleft()
             self._group.communicator.await_device(arrived)
             send()
-
-    def _send(self, tensor: torch.Tensor, peer: int, tag: int) -> None:
-        self._sends.append(self._group.isend(tensor, peer, tag))
 
     def _wait(self, handle: PendingMessage) -> bool:
         """Wait for a message, computing postponed weight gradients meanwhile.

@@ -9,9 +9,11 @@ import torch
 from torch import nn
 
 from elaswave.core.profile import Profile
+from elaswave.engines.pipeline.execution.buffers import cast_weights
 from elaswave.engines.pipeline.execution.embeddings import limits_of
 from elaswave.engines.pipeline.execution.experts import biases_of
 from elaswave.engines.pipeline.execution.loss import LossSum
+from elaswave.engines.pipeline.execution.modes import Modes
 from elaswave.engines.pipeline.execution.module_copies import (
     ScriptLayer,
     ScriptModules,
@@ -54,6 +56,9 @@ class Layers:
         script_layers = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ScriptLayer)}
         self.script_modules = ScriptModules(script_layers, self.names)
         skeletons = [self.skeleton(number) for number in range(self.num_layers)]
+        self.modes = Modes(dict(enumerate(skeletons)), self.script_modules.modules)
+        for number, skeleton in enumerate(skeletons):
+            check_layer(model, self.names[number], skeleton, self.modes.in_eval(number))
         self._matrix_elements = tuple(
             sum(map(_elements_multiplied, self.script_modules.originals.get(number, [skeleton])))
             for number, skeleton in enumerate(skeletons)
@@ -144,7 +149,7 @@ class Layers:
         """
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
-            return self.build_uninitialised(number).to(dtype)
+            return cast_weights(self.build_uninitialised(number), dtype)
         if self.script_modules.has_changed_buffers(number):
             why = f"the script changed buffers of layer {self.names[number]} while the job trains"
             raise model_error(self._model, f"{why}; they must stay constant")
@@ -161,7 +166,7 @@ class Layers:
                 parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
             ),
         )
-        return self._checked(number, copied).to(dtype)
+        return cast_weights(self._checked(number, copied), dtype)
 
     def initial_values(self, unit: int) -> torch.Tensor:
         """Return the initial weights of a unit, which is one layer or one tied weight, as a flat float32 tensor.
@@ -231,7 +236,7 @@ class Layers:
         return self._checked(number, self._build_unchecked(number))
 
     def _checked(self, number: int, module: nn.Module) -> nn.Module:
-        """Return a new layer in training mode; raise ConfigError if its parameters differ from the table's."""
+        """Return a new layer in its modes for training; raise ConfigError if its parameters differ from the table's."""
         shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
         expected = tuple(
             (name, self.parameter_table.parameters[index].shape)
@@ -239,7 +244,7 @@ class Layers:
         )
         if shapes != expected:
             raise model_error(self._model, f"layer {self.names[number]} was built with other parameters than before")
-        return module.train()
+        return self.modes.apply(number, module)
 
     def _build_unchecked(self, number: int) -> nn.Module:
         """Build layer `number` from its LayerSpec, or copy its module, without comparing it with the table."""
@@ -267,9 +272,7 @@ class Layers:
     def skeleton(self, number: int) -> nn.Module:
         """Return layer `number` for inspecting its shapes, if possible without allocating memory."""
         entry = self._entries[number]
-        module = entry.module if isinstance(entry, ScriptLayer) else self._build_without_values(number, entry)
-        check_layer(self._model, self.names[number], module)
-        return module
+        return entry.module if isinstance(entry, ScriptLayer) else self._build_without_values(number, entry)
 
     def _build_without_values(self, number: int, spec: LayerSpec) -> nn.Module:
         """Build a layer on the meta device if it allows that; raise ConfigError if `build` reuses parameters."""

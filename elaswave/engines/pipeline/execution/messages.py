@@ -1,95 +1,102 @@
 """The messages between stages: their tags, the header that describes some tensors, and the payload that holds them.
 
-The receiver of an activation needs a header to know its shape; over the built-in transport, the gradient that goes back
-needs none.
+A header has a fixed size: the time of sending, the length of a description in JSON, and that description.
 """
 
+import json
 from collections.abc import Sequence
 from math import prod
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 from elaswave.base.tensor_blocks import ALIGNMENT
-from elaswave.errors import ConfigError, ProtocolError
+from elaswave.errors import ProtocolError
 from elaswave.state.mapped_tensors import bytes_of
 
 TAG_BASE = 1 << 20
 SEGMENTS_MAX = 1 << 12
 DTYPES = (
     torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8,
-    torch.uint8, torch.bool,
+    torch.uint8, torch.bool, torch.complex64, torch.complex128,
 )  # fmt: skip
-TENSORS_MAX = 16
-DIMS_MAX = 8
-HEADER_WORDS = 2 + TENSORS_MAX * (3 + DIMS_MAX)
-SENT_AT = HEADER_WORDS - 1  # index of the header's word with the time of sending
+DESCRIPTION_BYTES_MAX = 4096  # enough for about a hundred tensors
+SENT_AT, DESCRIPTION_BYTES, DESCRIPTION = range(3)  # indices of the header's words
+HEADER_WORDS = DESCRIPTION + DESCRIPTION_BYTES_MAX // 8
 PAYLOAD_BYTES_MAX = 1 << 34
 
-Received = tuple[torch.Tensor, ...]
+Tensors = tuple[torch.Tensor, ...]
 Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
+
+
+class Parcel(NamedTuple):
+    """The content of a message.
+
+    Attributes:
+        tensors: contiguous, and without a graph.
+        takes_gradient: for each activation, whether its gradient comes back; empty in a message of gradients.
+        form: JSON that tells how the tensors are strided and nested, or which gradients are absent; see `boundary`.
+    """
+
+    tensors: Tensors = ()
+    takes_gradient: tuple[bool, ...] = ()
+    form: Any = ()
 
 
 def message_tag(micro_batch: int, edge: int, *, back: bool) -> int:
     """Return the tag of the activations that follow segment `edge`; it is equal at both ends, and unique in a step.
 
-    It is even; a header has this tag, and an activation's payload the next one.
+    It is even; a header has this tag, and its payload the next one.
     """
     return TAG_BASE + ((micro_batch * SEGMENTS_MAX + edge) * 2 + back) * 2
 
 
-def encode_header(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return the header that describes some tensors, (HEADER_WORDS,) int64.
-
-    It has their count, then per tensor the dtype, whether it takes a gradient, the number of dims, and the shape.
-    """
-    if len(tensors) > TENSORS_MAX:
-        raise ConfigError("model", f"{len(tensors)} tensors", f"a layer may pass at most {TENSORS_MAX} to the next")
-    words = [len(tensors)]
-    for tensor in tensors:
-        if tensor.dtype not in DTYPES or tensor.dim() > DIMS_MAX:
-            kind = f"{tensor.dtype} of {tensor.dim()} dims"
-            raise ConfigError("model", kind, "such an output of a layer can't be sent")
-        shape = [*tensor.shape, *[0] * (DIMS_MAX - tensor.dim())]
-        words += [DTYPES.index(tensor.dtype), int(tensor.requires_grad), tensor.dim(), *shape]
-    words += [0] * (HEADER_WORDS - len(words))
-    return torch.tensor(words, dtype=torch.int64)
+def description_of(parcel: Parcel) -> bytes:
+    """Return all of a message but its tensors' elements, as JSON."""
+    kinds = [(DTYPES.index(tensor.dtype), tensor.shape) for tensor in parcel.tensors]
+    return _to_json([kinds, parcel.takes_gradient, parcel.form]).encode()
 
 
-def decode_header(header: torch.Tensor) -> tuple[Shapes, tuple[bool, ...]]:
-    """Return the dtypes and shapes that a header describes, and which of these tensors take a gradient."""
-    words = header.tolist()
-    layout = []
-    takes_gradient = []
-    if not 0 <= words[0] <= TENSORS_MAX:
-        raise ProtocolError(f"a message of {words[0]} tensors")
-    for number in range(words[0]):
-        kind, flag, dims, *shape = words[1 + number * (3 + DIMS_MAX) : 1 + (number + 1) * (3 + DIMS_MAX)]
-        if not (0 <= kind < len(DTYPES) and 0 <= dims <= DIMS_MAX and all(size >= 0 for size in shape)):
-            raise ProtocolError(f"a message with a tensor of kind {kind} and shape {shape}")
-        if not 0 <= flag <= DTYPES[kind].is_floating_point:
-            raise ProtocolError(f"a message with a tensor of {DTYPES[kind]} that takes a gradient: {flag}")
-        layout.append((DTYPES[kind], tuple(shape[:dims])))
-        takes_gradient.append(bool(flag))
-    return layout, tuple(takes_gradient)
+_to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-def allocate_for_header(
-    header: torch.Tensor, *, pinned: bool = False
-) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
-    """Allocate the payload that a header describes.
+def encode_header(parcel: Parcel) -> torch.Tensor:
+    """Return the header that describes a message, (HEADER_WORDS,) int64."""
+    description = description_of(parcel)
+    words = np.zeros(HEADER_WORDS, np.int64)
+    words[DESCRIPTION_BYTES] = len(description)
+    words[DESCRIPTION:].view(np.uint8)[: len(description)] = np.frombuffer(description, np.uint8)
+    return torch.from_numpy(words)
 
-    Returns the payload, (bytes,) uint8; views of it as the tensors; and which of them take a gradient.
-    """
-    shapes, takes_gradient = decode_header(header)
+
+def decode_header(header: torch.Tensor) -> tuple[Shapes, Parcel]:
+    """Return the dtypes and shapes that a header describes, and the message without its tensors."""
+    words = header.numpy()
+    try:
+        kinds, takes_gradient, form = json.loads(
+            words[DESCRIPTION:].view(np.uint8)[: words[DESCRIPTION_BYTES]].tobytes()
+        )
+        if any(type(number) is not int or number < 0 for kind, shape in kinds for number in (kind, *shape)):
+            raise ValueError("a dtype or a size is no natural number")
+        shapes = [(DTYPES[kind], tuple(shape)) for kind, shape in kinds]
+        return shapes, Parcel((), tuple(map(bool, takes_gradient)), form)
+    except (ValueError, TypeError, IndexError, RecursionError) as error:
+        raise ProtocolError(f"a message whose header can't be read: {error}") from error
+
+
+def allocate_for_header(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Tensor, Parcel]:
+    """Allocate the payload that a header describes; return it, (bytes,) uint8, and the message with views of it."""
+    shapes, parcel = decode_header(header)
     payload, views = allocate_payload(shapes, pinned=pinned)
-    return payload, views, takes_gradient
+    return payload, parcel._replace(tensors=views)
 
 
 def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
     return [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]
 
 
-def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
+def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Tensors]:
     """Allocate one byte buffer for tensors of these shapes, and return it with an aligned view for each tensor."""
     starts = []
     total = 0

@@ -2,7 +2,8 @@
 
 import copy
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import inspect
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate
@@ -67,10 +68,27 @@ def copy_of(
         memo |= {id(value): value.detach() for _, value in derived_tensors(submodule)}
     copied = copy.deepcopy(module, memo)
     vars(copied).pop(ABSENT, None)
+    for submodule in module.modules():
+        _compile_alike(submodule, memo.get(id(submodule), submodule))
     for submodule in copied.modules():
         if submodule._is_full_backward_hook is None:  # so that a full backward hook works if one is registered later
             submodule._is_full_backward_hook = True
     return copied
+
+
+def _compile_alike(module: nn.Module, copied: nn.Module) -> None:
+    """Compile the copy of a module on which `compile()` was called, with the same options; `deepcopy` drops that."""
+    compiled = module._compiled_call_impl
+    if not inspect.isfunction(compiled) or copied._compiled_call_impl is not None:
+        return
+    # torch keeps the options only in the decorator that has wrapped the module's call.
+    decorator = inspect.getclosurevars(compiled).nonlocals.get("self")
+    if not callable(decorator):
+        why = (
+            "its compile() can't be repeated for a copy with this release of torch; list torch.compile(module) instead"
+        )
+        raise ConfigError("model", type(module).__name__, why)
+    copied._compiled_call_impl = decorator(copied._call_impl)  # type: ignore[bad-assignment]
 
 
 def with_same_hooks(parameter: nn.Parameter, values: torch.Tensor) -> nn.Parameter:
@@ -366,9 +384,12 @@ def model_error(model: object, why: str) -> ConfigError:
     return ConfigError("model", type(model).__name__, why)
 
 
-def check_layer(model: object, name: str, layer: nn.Module) -> None:
-    """Raise ConfigError with advice if a layer can't be trained in a pipeline, for instance with BatchNorm."""
-    for problem in (*_parameter_problems(layer), *_module_problems(layer)):
+def check_layer(model: object, name: str, layer: nn.Module, in_eval: Container[str] = ()) -> None:
+    """Raise ConfigError with advice if a layer can't be trained in a pipeline, for instance with BatchNorm.
+
+    `in_eval` has the names of its modules that stay in `eval()`.
+    """
+    for problem in (*_parameter_problems(layer), *_module_problems(layer, in_eval)):
         raise model_error(model, f"{name}{problem}")
 
 
@@ -384,12 +405,13 @@ def _parameter_problems(layer: nn.Module) -> Iterator[str]:
             yield f".{name} {why}; use register_hook, which sees the gradient of each micro-batch"
 
 
-def _module_problems(layer: nn.Module) -> Iterator[str]:
+def _module_problems(layer: nn.Module, in_eval: Container[str]) -> Iterator[str]:
     """Yield why submodules of a layer can't be trained in a pipeline; each text continues the layer's name."""
     for name, module in layer.named_modules():
         path = f".{name}" if name else ""
-        if isinstance(module, _BatchNorm):
-            yield f"{path} mixes samples and keeps statistics: use LayerNorm, or a loop of your own (job.keep)"
+        if isinstance(module, _BatchNorm) and not (name in in_eval and module.track_running_stats):
+            remedy = "use LayerNorm, freeze it with eval() before job.pipeline, or use a loop of your own (job.keep)"
+            yield f"{path} ({type(module).__name__}) mixes samples and keeps statistics: {remedy}"
         hooks = module._forward_pre_hooks.values()
         if isinstance(module, _SpectralNorm) or any(isinstance(hook, SpectralNorm) for hook in hooks):
             yield f"{path} improves an estimate in each forward (spectral_norm); use parametrizations.weight_norm"

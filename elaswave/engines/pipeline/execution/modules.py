@@ -7,6 +7,8 @@ These things work as in torch:
 - With `weight_norm`, `prune` and `parametrizations.orthogonal`, the underlying parameters are trained.
 - Dropout, and other draws from torch's generator, depend on seed, step, micro-batch and layer, not on the worker.
 - A parameter with `requires_grad_(False)` before `job.pipeline` keeps its value.
+- A module in `eval()` stays so, unless the whole model is in it; see `modes`.
+- A module on which `compile()` was called runs compiled.
 - The gradient of `nn.Embedding(sparse=True)` is made dense.
 - With `nn.Embedding(max_norm=...)`, the rows that a step looks up are renormalised before its update. An evaluation
   renormalises none.
@@ -15,7 +17,8 @@ These things work as in torch:
 These things are refused:
 
 - A loss that draws random numbers, as it may be computed more than once.
-- Batch norms and other buffers that change in forward, as they would depend on the distribution of work.
+- Batch norms outside of `eval()`, and other buffers that change in forward, as they would depend on the distribution
+  of work.
 - `spectral_norm`, which updates an estimate in each forward pass.
 - `max_norm` on a weight that another layer uses differently, whose worker would not see the renormalised rows.
 - `register_post_accumulate_grad_hook`, as no worker has the accumulated gradient.
@@ -23,8 +26,8 @@ These things are refused:
 - Parameters that are not float32, as weights are updated in float32.
 - A tensor that `__init__` computes from parameters, as it would never be recomputed.
 
-Most of this is checked before the training. Buffers are checked during it: small ones in every micro-batch, and those
-above 4 KiB less and less often.
+Most of this is checked before the training, and `trial_pass` checks more in the first step. Buffers are checked
+during it: small ones in every micro-batch, and those above 4 KiB less and less often.
 """
 
 import hashlib
@@ -105,31 +108,20 @@ def evaluating(layer: nn.Module) -> Generator[None]:
 Tensors = tuple[torch.Tensor, ...]
 
 
-def as_tuple(x: Any) -> Tensors:
-    """Return a layer's output as a tuple of tensors for the next layer; raise ConfigError if it has other values."""
-    parts = tuple(x) if isinstance(x, tuple | list) else (x,)
-    if not all(isinstance(part, torch.Tensor) for part in parts):
-        kinds = ", ".join(type(part).__name__ for part in parts)
-        raise ConfigError("model", kinds, "a layer must give a tensor or a tuple of tensors to the next")
-    return parts
-
-
-def as_argument(parts: Tensors) -> Any:
-    """Return tensors as a layer's argument: a single tensor without its tuple, as in nn.Sequential."""
-    return parts[0] if len(parts) == 1 else parts
-
-
-def first_with_gradient(x: Any) -> torch.Tensor | None:
-    return next((part for part in (x if isinstance(x, tuple | list) else (x,)) if part.requires_grad), None)
-
-
 def cast(inputs: Any, dtype: torch.dtype) -> Any:
-    """Cast the floating-point tensors in a layer's inputs, which may be nested, to `dtype`."""
+    """Return a copy of the model's inputs, which may be nested, with the floating-point tensors in `dtype`.
+
+    The first layer may change the copy in place, while the batch is cached, and may share memory with its targets.
+    A list becomes a tuple, as `default_collate` has made it of one.
+    """
     if isinstance(inputs, Mapping):
         return {name: cast(value, dtype) for name, value in inputs.items()}
     if isinstance(inputs, torch.Tensor):
-        return inputs.to(dtype) if inputs.is_floating_point() else inputs
-    return as_argument(tuple(cast(value, dtype) for value in inputs)) if isinstance(inputs, tuple | list) else inputs
+        return inputs.to(dtype if inputs.is_floating_point() else inputs.dtype, copy=True)
+    if not isinstance(inputs, tuple | list):
+        return inputs
+    parts = tuple(cast(part, dtype) for part in inputs)
+    return type(inputs)(*parts) if hasattr(inputs, "_fields") else parts
 
 
 def tensors_in(inputs: Any) -> list[torch.Tensor]:
@@ -264,11 +256,12 @@ def _cast(x: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return x if x.dtype is dtype else x.to(dtype)
 
 
-class _Linear(torch.autograd.Function):
+class SplitLinear(torch.autograd.Function):
     """`functional.linear` whose backward can omit the weight's gradient."""
 
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
+        ctx.set_materialize_grads(False)
         ctx.weight = weight
         ctx.bias = bias
         ctx.inputs_dtype = inputs.dtype
@@ -277,15 +270,19 @@ class _Linear(torch.autograd.Function):
             inputs = inputs.to(dtype)
             weight = weight.to(dtype)
             bias = None if bias is None else bias.to(dtype)
-        ctx.save_for_backward(inputs, weight)
-        return functional.linear(inputs, weight, bias)
+        # As in torch, inputs are saved only for the weight's gradient, and as rows: a layer may change them later.
+        saved = (inputs if inputs.is_contiguous() else _rows(inputs)) if ctx.needs_input_grad[1] else None
+        ctx.save_for_backward(saved, weight)
+        return functional.linear(inputs, weight, bias).detach()  # a view could not be changed in place
 
     @staticmethod
     def backward(
-        ctx: Any, *gradients: torch.Tensor
+        ctx: Any, *gradients: torch.Tensor | None
     ) -> tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]:
         """Return the inputs' gradient; within this module's `backward`, those of weight and bias are deferred."""
         (gradient,) = gradients
+        if gradient is None:
+            return None, None, None
         inputs, weight = ctx.saved_tensors
         wants_inputs, wants_weight, _ = ctx.needs_input_grad
         inputs_gradient = _cast(gradient @ weight, ctx.inputs_dtype) if wants_inputs else None
@@ -299,5 +296,5 @@ class _Linear(torch.autograd.Function):
         return inputs_gradient, (rows.t() @ _rows(inputs)).to(ctx.weight.dtype), bias
 
 
-_apply: Callable[..., torch.Tensor] = super(torch.autograd.Function, _Linear).apply  # type: ignore[misc]
-"""`_Linear.apply` without its check for functorch transforms, which takes as long as a small layer."""
+_apply: Callable[..., torch.Tensor] = super(torch.autograd.Function, SplitLinear).apply  # type: ignore[misc]
+"""`SplitLinear.apply` without its check for functorch transforms, which takes as long as a small layer."""

@@ -1,7 +1,8 @@
 """The layers that one worker holds; each micro-batch is computed separately, so that any worker gets the same bits."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
@@ -15,27 +16,23 @@ from torch.utils.checkpoint import checkpoint
 from elaswave.base.device import CPU, generators
 from elaswave.base.device_copies import HostCopies, copy_to_device, pinned
 from elaswave.base.ranges import Range, within
-from elaswave.engines.pipeline.execution import modules
+from elaswave.engines.pipeline.execution import boundary, buffers, modules
+from elaswave.engines.pipeline.execution.boundary import Activations, Between, Opaque, Strides
 from elaswave.engines.pipeline.execution.embeddings import protect_layer
 from elaswave.engines.pipeline.execution.experts import Loads, counting_loads
 from elaswave.engines.pipeline.execution.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
 from elaswave.engines.pipeline.execution.layer_timer import DeviceLayerTimer, LayerTimer
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.loss import Loss
-from elaswave.engines.pipeline.execution.messages import Shapes
+from elaswave.engines.pipeline.execution.messages import Parcel, Shapes
 from elaswave.engines.pipeline.execution.module_copies import ChangeWatch, refusing_changes
-from elaswave.engines.pipeline.execution.modules import (
-    DeferredProducts,
-    SeededLayers,
-    StepAndSamples,
-    Tensors,
-    as_argument,
-    cast,
-)
+from elaswave.engines.pipeline.execution.modules import DeferredProducts, SeededLayers, StepAndSamples, Tensors, cast
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets
 from elaswave.engines.pipeline.execution.script_parameters import ScriptParameters
 from elaswave.engines.pipeline.execution.tied_weights import TiedGradients
+from elaswave.engines.pipeline.execution.trial_pass import TrialLayer, TrialPass
 from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights, move_to_device
+from elaswave.errors import ConfigError
 from elaswave.state.numerics.flat_sums import Accumulator
 
 if TYPE_CHECKING:
@@ -43,6 +40,7 @@ if TYPE_CHECKING:
     from elaswave.state.rng_resharding import Streams
 
 IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its index in the table
+Enter = Callable[[], tuple[Between, Tensors]]  # see `Stage._enter`
 
 
 @dataclass(slots=True, kw_only=True)
@@ -50,8 +48,9 @@ class Pass:
     """A micro-batch whose forward pass through some layers is done, and whose backward pass is not complete."""
 
     samples: Sequence[int]
-    inputs: Tensors  # received activations, detached; those that take a gradient require one
+    inputs: Tensors  # received activations whose gradients go back, as leaves of the graph
     ends: tuple[GradientEdge, ...]  # of the graph, for outputs that take a gradient
+    strides: tuple[Strides, ...]  # of these outputs
     missing: tuple[Range, ...]
     expert_loads: Loads
     sums_squares: bool = False  # sum the squares of gradients instead
@@ -61,7 +60,12 @@ class Pass:
 
 
 class Stage:
-    """The layers that a worker holds in one layout."""
+    """The layers that a worker holds in one layout.
+
+    Attributes:
+        may_be_cut: whether the job has several stages, so that a failure may put a cut between any two layers.
+        trial_step: the step in which each segment gets a `TrialPass`; 0 for none.
+    """
 
     def __init__(
         self,
@@ -91,11 +95,13 @@ class Stage:
         self._set_streams = set_streams
         self._dtype = dtype
         self._uses_checkpointing = checkpointing
+        self.may_be_cut = True
+        self.trial_step = 0
         self.device = CPU
         self.loss = Loss(layers.loss_sum, targets_per_step)
         self.sums_squares: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
         self._square_scale = 1.0
-        self._is_evaluating = False
+        self._records_passes = True
         empty = Buckets(layers.parameter_table, ())
         self.held_layers: tuple[int, ...] = ()
         self.timer = LayerTimer(layers.num_layers)
@@ -114,6 +120,10 @@ class Stage:
         self._parameters: dict[int, IndexedParameters] = {}  # by layer, those that are computed with
         self._host_parameters: dict[int, IndexedParameters] = {}  # the same ones, unless a device computes
         self._watches: dict[int, ChangeWatch] = {}
+        self._untried_buffers = set[int]()  # layers whose float32 buffers may need a cast
+        self._tried_segments = set[tuple[int, int]]()
+        self._changes_inputs: dict[int, bool] = {}  # by layer, whether its first call has changed them in place
+        self._step_of_modes = 0  # the last step in which the script's `train()` and `eval()` were looked at
         self._passes: dict[tuple[int, int], Pass] = {}  # unfinished passes, by micro-batch and first layer
         self._sum_targets = lru_cache(maxsize=256)(self._find_sum_targets)
 
@@ -169,10 +179,12 @@ class Stage:
             protect_layer(module, partial(self._note_renormalized, dict(self._parameters[number])))
         self._watches[number] = ChangeWatch(self.layers.names[number], module)
         self._modules[number] = module
+        if buffers.has_wider_buffers(module, self._dtype):
+            self._untried_buffers.add(number)
 
     def _note_renormalized(self, indices: Mapping[Any, int], parameter: torch.Tensor, rows: torch.Tensor) -> None:
-        """Record the rows of an embedding that `max_norm` has renormalised, unless that was in an evaluation."""
-        if not self._is_evaluating:
+        """Record the rows of an embedding that `max_norm` has renormalised, unless in an evaluation or a trial."""
+        if self._records_passes:
             self.gradients.note_renormalized(indices[parameter], rows)
 
     def _indexed_parameters(self, number: int, module: nn.Module) -> IndexedParameters:
@@ -269,15 +281,8 @@ class Stage:
     # -- forward -----------------------------------------------------------------------------------------------
 
     def forward(
-        self,
-        step: int,
-        micro_batch: int,
-        start: int,
-        stop: int,
-        received: Tensors,
-        takes_gradient: Sequence[bool],
-        missing: tuple[Range, ...],
-    ) -> Tensors:
+        self, step: int, micro_batch: int, start: int, stop: int, received: Parcel, missing: tuple[Range, ...]
+    ) -> Parcel:
         """Compute layers [start, stop) for a micro-batch, and return the activations for the next stage.
 
         After the last layer, the result is the micro-batch's part of the mean loss per token.
@@ -285,39 +290,38 @@ class Stage:
         `received` is ignored for the first layer; `missing` are layers of the whole model whose gradient is needed.
         """
         self.refresh_device_weights()
+        if step != self._step_of_modes:
+            self.layers.modes.follow_script(self._modules)
+            self._step_of_modes = step
         ids = self._source.ids(step, micro_batch)
         self.streams.select(step, ids)
-        needs_gradients = any(low < stop for low, _ in missing)
         is_last_segment = stop == self.layers.num_layers
         inputs, targets = self._source.batch(ids) if start == 0 or is_last_segment else ((), torch.empty(0))
-        if start:
-            flags = [flag and needs_gradients for flag in takes_gradient]
-            received = copy_to_device(received, self.device)
-            incoming = tuple(tensor.requires_grad_(flag) for tensor, flag in zip(received, flags, strict=True))
-            x = as_argument(incoming)
-        else:  # no input of the model takes a gradient
-            incoming = ()
-            x = cast(copy_to_device(inputs, self.device), self._dtype)
-
         expert_loads: Loads = {}
 
-        def compute() -> Tensors:
+        def compute() -> Between:
             with counting_loads(expert_loads):
                 output = self._compute((step, ids), start, stop, x)
-            if not is_last_segment:
-                return modules.as_tuple(output)
-            output = output if isinstance(output, Mapping) else as_argument(modules.as_tuple(output))
-            return (self.loss.part(output, targets),)
+            return Activations([self.loss.part(output.value(), targets)]) if is_last_segment else output
 
-        watches = [self._watches[number] for number in range(start, stop)]
-        with refusing_changes(watches), torch.set_grad_enabled(needs_gradients):
-            outputs = self._seeded_layers.compute_seeded(range(start, stop), modules.tensors_in(x), compute)
-        if needs_gradients:
+        # Also if no gradient is needed: without one, modules such as TransformerEncoderLayer choose other kernels.
+        with torch.enable_grad():
+            enter = partial(self._enter, start, received if start else inputs)
+            self._try_buffers((step, ids), start, stop, enter)
+            with refusing_changes([self._watches[number] for number in range(start, stop)]):
+                if step == self.trial_step and (start, stop) not in self._tried_segments:
+                    self._try_pass((step, ids), start, stop, enter, targets)
+                x, leaves = enter()
+                output = self._seeded_layers.compute_seeded(range(start, stop), x.tensors, compute)
+        assert isinstance(output, Activations)
+        if any(low < stop for low, _ in missing):
             sums_squares = self.sums_squares(step)
+            with_gradient = [tensor for tensor in output.tensors if tensor.requires_grad]
             self._passes[micro_batch, start] = Pass(
                 samples=ids,
-                inputs=incoming,
-                ends=tuple(get_gradient_edge(x) for x in outputs if x.requires_grad),
+                inputs=leaves if any(low < start for low, _ in missing) else (),
+                ends=tuple(map(get_gradient_edge, with_gradient)),
+                strides=tuple(tensor.stride() for tensor in with_gradient),
                 missing=missing,
                 expert_loads=expert_loads,
                 sums_squares=sums_squares,
@@ -325,37 +329,110 @@ class Stage:
                 if sums_squares
                 else None,
             )
-        return outputs
+        return boundary.to_parcel(output)
 
-    def _compute(self, position: StepAndSamples, start: int, stop: int, x: Any) -> Any:
+    def _enter(self, start: int, given: Any) -> tuple[Between, Tensors]:
+        """Return the input of the layer `start`, from a parcel or the model's inputs, and the leaves of its graph."""
+        if start:
+            return boundary.from_parcel(given._replace(tensors=copy_to_device(given.tensors, self.device)))
+        return boundary.cross(cast(copy_to_device(given, self.device), self._dtype), "", may_be_cut=False), ()
+
+    def _compute(self, position: StepAndSamples, start: int, stop: int, x: Between) -> Between:
         """Run the layers [start, stop) on `x`; `position`, the step and the samples, seeds their random draws."""
         times_layers = self.timer.should_time_layers(start)
+        call_layer = self._call_with_checkpoint if self._uses_checkpointing else self._call_layer
         for number in range(start, stop):
-            layer = partial(self._seeded_layers.call, number, position, self.streams.call_layer, self._modules[number])
-            if self._uses_checkpointing and torch.is_grad_enabled():
-                x = checkpoint(layer, x, use_reentrant=False, preserve_rng_state=False)
-            else:
-                x = layer(x)
+            x = call_layer(number, position, x)
             if times_layers:
-                self.timer.note_layer(number, modules.first_with_gradient(x) if number < stop - 1 else None)
+                tensors = x.tensors if number < stop - 1 else ()
+                self.timer.note_layer(number, next((tensor for tensor in tensors if tensor.requires_grad), None))
         return x
 
+    def _call_layer(
+        self, number: int, position: StepAndSamples, x: Between, seeded_layers: SeededLayers | None = None
+    ) -> Between:
+        """Call a layer, and take its output across the boundary to the next one, if there is any."""
+        seeded_layers = seeded_layers or self._seeded_layers
+        output = seeded_layers.call(number, position, self.streams.call_layer, self._modules[number], x.value())
+        if number == self.layers.num_layers - 1:
+            return Opaque(output)
+        return boundary.cross(output, self.layers.names[number], may_be_cut=self.may_be_cut)
+
+    def _call_with_checkpoint(self, number: int, position: StepAndSamples, x: Between) -> Between:
+        """Call a layer that is computed again in the backward pass; it gets copies of inputs that it may change."""
+        needs_copy = self._changes_inputs.get(number, True)
+
+        def call(*_: torch.Tensor) -> Between:
+            given = x.copy() if needs_copy else x
+            versions = [tensor._version for tensor in given.tensors]
+            output = self._call_layer(number, position, given)
+            has_changed = versions != [tensor._version for tensor in given.tensors]
+            self._changes_inputs.setdefault(number, has_changed)
+            if has_changed and not needs_copy:
+                why = "changes its input in place only for some batches, but activation_checkpointing needs it again"
+                raise ConfigError("model", f"layer {self.layers.names[number]}", f"{why}; leave out inplace=True")
+            return output
+
+        return checkpoint(call, *x.tensors, use_reentrant=False, preserve_rng_state=False)
+
+    def _try_buffers(self, position: StepAndSamples, start: int, stop: int, enter: Enter) -> None:
+        """Choose the dtypes of the buffers of new layers in [start, stop), on a copy of the segment's input."""
+        untried = self._untried_buffers.intersection(range(start, stop))
+        if not untried:
+            return
+
+        def output_dtypes(number: int, x: Between) -> list[torch.dtype]:
+            return [tensor.dtype for tensor in self._call_layer(number, position, x.copy()).tensors]
+
+        with torch.no_grad(), self._leaving_no_trace():
+            x = enter()[0].copy()
+            for number in range(start, max(untried) + 1):
+                if number in untried:
+                    module = self._modules[number]
+                    buffers.cast_where_needed(module, self._dtype, partial(output_dtypes, number, x))
+                    self._watches[number] = ChangeWatch(self.layers.names[number], module)
+                x = self._call_layer(number, position, x)
+        self._untried_buffers -= untried
+
+    def _try_pass(self, position: StepAndSamples, start: int, stop: int, enter: Enter, targets: Any) -> None:
+        """Run a `TrialPass` through the layers [start, stop), on a copy of their input."""
+
+        def call(number: int, x: Between) -> Between:
+            output = self._call_layer(number, position, x)
+            is_last = number == self.layers.num_layers - 1
+            return Opaque(self.loss.sum_and_count(output.value(), targets)[0]) if is_last else output
+
+        layers = [TrialLayer(self.layers.names[n], self._modules[n], partial(call, n)) for n in range(start, stop)]
+        x, leaves = enter()
+        with self._leaving_no_trace():
+            TrialPass(layers, may_be_cut=self.may_be_cut, ends_in_loss=stop == self.layers.num_layers).run(x, leaves)
+        self._tried_segments.add((start, stop))
+
+    @contextmanager
+    def _leaving_no_trace(self) -> Generator[None]:
+        """Keep the passes in this context out of the step's records."""
+        self._records_passes = False
+        try:
+            yield
+        finally:
+            self._records_passes = True
+
     @torch.no_grad()
-    def evaluate(self, ids: Sequence[int], start: int, stop: int, x: Any) -> Any:
-        """Compute some layers in evaluation mode, without a trace in the sums, the generators or the measured times."""
+    def evaluate(self, ids: Sequence[int], start: int, stop: int, given: Any) -> Any:
+        """Compute some layers in evaluation mode, without a trace in the sums, the generators or the measured times.
+
+        `given` and the result are parcels, except for the model's own input and output.
+        """
         self.refresh_device_weights()
         self.streams.select(0, ids)  # training steps begin at 1, so step 0 stands for evaluations
+        self._try_buffers((0, ids), start, stop, partial(self._enter, start, given))
         seeded_layers = SeededLayers(self.layers.seed, generators(self.device))
-        x = copy_to_device(x, self.device)
-        x = x if start else cast(x, self._dtype)
-        self._is_evaluating = True
-        try:
+        x, _ = self._enter(start, given)
+        with self._leaving_no_trace():
             for number in range(start, stop):
                 with modules.evaluating(self._modules[number]):
-                    x = seeded_layers.call(number, (0, ids), self.streams.call_layer, self._modules[number], x)
-        finally:
-            self._is_evaluating = False
-        return x
+                    x = self._call_layer(number, (0, ids), x, seeded_layers)
+        return boundary.to_parcel(x) if isinstance(x, Activations) else x.value()
 
     # -- backward ----------------------------------------------------------------------------------------------
 
@@ -370,15 +447,8 @@ class Stage:
         return [(torch.float32, (sum(open_pass.ties.received_sizes.values()),))]
 
     def backward_input(
-        self,
-        step: int,
-        micro_batch: int,
-        start: int,
-        stop: int,
-        gradients: Sequence[torch.Tensor | None],
-        *,
-        at_once: bool = False,
-    ) -> Tensors:
+        self, step: int, micro_batch: int, start: int, stop: int, gradients: Parcel, *, at_once: bool = False
+    ) -> Parcel:
         """Run the first half of the backward pass, and return the gradients of the inputs for the previous stage.
 
         With `at_once`, no product is postponed; `backward_weight` must follow all the same.
@@ -391,15 +461,15 @@ class Stage:
             return self._backward(open_pass, start, stop, gradients)
         tied_parts = None
         if open_pass.ties.received_sizes:
-            tied_parts = copy_to_device(gradients[-1], self.device)  # the next stage sends these last
-            gradients = gradients[:-1]
+            tied_parts = copy_to_device(gradients.tensors[-1], self.device)  # the next stage sends these last
+            gradients = gradients._replace(tensors=gradients.tensors[:-1])
         input_gradients = self._backward(open_pass, start, stop, gradients)
-        return *input_gradients, *open_pass.ties.add_up(tied_parts, open_pass.gradients, open_pass.deferred)
+        tied = open_pass.ties.add_up(tied_parts, open_pass.gradients, open_pass.deferred)
+        return input_gradients._replace(tensors=(*input_gradients.tensors, *tied))
 
-    def _backward(self, open_pass: Pass, start: int, stop: int, gradients: Sequence[torch.Tensor | None]) -> Tensors:
+    def _backward(self, open_pass: Pass, start: int, stop: int, gradients: Parcel) -> Parcel:
         """Run autograd through layers [start, stop); keep the parameters' gradients, and return the inputs'."""
-        is_last_segment = stop == self.layers.num_layers
-        inputs = [x for x in open_pass.inputs if x.requires_grad]
+        inputs = open_pass.inputs
         layers = within(open_pass.missing, start, stop)
         parameters = [
             parameter for layer in layers for parameter, _ in self._parameters[layer] if parameter.requires_grad
@@ -407,17 +477,22 @@ class Stage:
         if open_pass.ties is not None:  # an earlier layer may need their parts, although their own layers are summed
             tied = [parameter for parameter, _ in open_pass.ties.uses if parameter.requires_grad]
             parameters = [*dict.fromkeys([*parameters, *tied])]
-        if not open_pass.ends or not (inputs or parameters):
-            return tuple(torch.zeros_like(x) for x in inputs)
-        output_gradients = None if is_last_segment else copy_to_device(gradients, self.device)
-        results = modules.backward(open_pass.ends, output_gradients, [*inputs, *parameters], open_pass.deferred)
+        ends = open_pass.ends
+        output_gradients = None  # the loss needs none
+        if stop < self.layers.num_layers:
+            on_device = gradients._replace(tensors=copy_to_device(gradients.tensors, self.device))
+            arrived = boundary.gradients_from_parcel(on_device, open_pass.strides)
+            ends = tuple(end for end, gradient in zip(ends, arrived, strict=True) if gradient is not None)
+            output_gradients = [gradient for gradient in arrived if gradient is not None]
+        if not ends or not (inputs or parameters):
+            return boundary.gradients_to_parcel([None] * len(inputs), inputs)
+        results = modules.backward(ends, output_gradients, [*inputs, *parameters], open_pass.deferred)
         for parameter, gradient in zip(parameters, results[len(inputs) :], strict=True):
             if gradient is not None:
                 open_pass.gradients[parameter] = gradient
         open_pass.inputs = ()  # frees the graph
         open_pass.ends = ()
-        pairs = zip(inputs, results, strict=False)
-        return tuple(torch.zeros_like(x) if gradient is None else gradient for x, gradient in pairs)
+        return boundary.gradients_to_parcel(results[: len(inputs)], inputs)
 
     def backward_weight(self, micro_batch: int, start: int, stop: int) -> None:
         """Run the second half of the backward pass, which adds the gradients of the weights to the sums."""

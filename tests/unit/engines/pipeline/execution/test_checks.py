@@ -39,7 +39,7 @@ def stale(layer: nn.Module) -> nn.Module:
     return layer
 
 
-MIXES = r"mixes samples and keeps statistics: use LayerNorm, or a loop of your own \(job.keep\)"
+MIXES = r"\(\w*BatchNorm\w*\) mixes samples and keeps statistics: use LayerNorm, freeze it with eval\(\)"
 REFUSED = [
     *((partial(kind, 3), MIXES) for kind in (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)),
     (partial(nn.BatchNorm1d, 3, affine=False, track_running_stats=False), MIXES),

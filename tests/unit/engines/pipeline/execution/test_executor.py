@@ -228,6 +228,6 @@ def test_a_message_that_nobody_sends_is_not_waited_for_in_these_tests():
 
 def test_an_output_that_cannot_travel_is_refused_by_the_sender():
     crew = crew_of(range(2), stages=2)
-    crew.stages[0]._modules[crew.plan.layers[0][-1]].forward = lambda parts: (parts[0].to(torch.complex64), parts[1])  # type: ignore[method-assign]
-    with pytest.raises(ConfigError, match=r"complex64 of 3 dims.*can't be sent"):
+    crew.stages[0]._modules[crew.plan.layers[0][-1]].forward = lambda parts: (parts[0].to(torch.float8_e5m2), parts[1])  # type: ignore[method-assign]
+    with pytest.raises(ConfigError, match=r"can't be sent.*float8_e5m2"):
         crew.compute(crew.plan.tasks)

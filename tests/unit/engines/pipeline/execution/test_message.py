@@ -1,5 +1,7 @@
 """Activations arrive as they were sent, and no header makes a receiver do anything but refuse it."""
 
+import json
+
 import pytest
 import torch
 from hypothesis import given, settings
@@ -7,56 +9,55 @@ from hypothesis import strategies as st
 
 from elaswave.engines.pipeline.execution.messages import (
     ALIGNMENT,
-    DIMS_MAX,
+    DESCRIPTION,
+    DESCRIPTION_BYTES,
+    DESCRIPTION_BYTES_MAX,
     DTYPES,
     HEADER_WORDS,
     PAYLOAD_BYTES_MAX,
-    TENSORS_MAX,
+    Parcel,
     allocate_for_header,
     allocate_payload,
     encode_header,
     pack,
     shapes_of,
 )
-from elaswave.errors import ConfigError, ProtocolError
-
-WORDS = 3 + DIMS_MAX
+from elaswave.errors import ProtocolError
 
 
 @st.composite
 def tensors(draw: st.DrawFn) -> torch.Tensor:
     """Any tensor that a layer may give: of any dtype and shape, perhaps not contiguous."""
     dtype = draw(st.sampled_from(DTYPES))
-    shape = draw(st.lists(st.integers(0, 3), max_size=DIMS_MAX))
+    shape = draw(st.lists(st.integers(0, 3), max_size=9))
     seed = draw(st.integers(0, 99))
     x = torch.randint(-100, 100, shape, generator=torch.Generator().manual_seed(seed)).to(dtype)
-    if dtype.is_floating_point:
-        x.requires_grad_(draw(st.booleans()))
     return x.transpose(0, -1) if len(shape) > 1 and draw(st.booleans()) else x
 
 
 messages = st.lists(tensors(), max_size=4)
 
 
-def header_of(*rows: tuple[int, int, tuple[int, ...]], count: int | None = None) -> torch.Tensor:
-    """A header of (kind, flag, shape) rows; shapes may have any number of dims."""
-    words = [len(rows) if count is None else count]
-    for kind, flag, shape in rows:
-        words += [kind, flag, len(shape), *(*shape, *[0] * DIMS_MAX)[:DIMS_MAX]]
-    return torch.tensor((words + [0] * HEADER_WORDS)[:HEADER_WORDS], dtype=torch.int64)
+def header_of(description: object) -> torch.Tensor:
+    text = description if isinstance(description, bytes) else json.dumps(description).encode()
+    header = torch.zeros(HEADER_WORDS, dtype=torch.int64)
+    header[DESCRIPTION_BYTES] = len(text)
+    header[DESCRIPTION:] = torch.frombuffer(bytearray(text.ljust(DESCRIPTION_BYTES_MAX)), dtype=torch.int64)
+    return header
 
 
 @given(messages)
-def test_what_is_packed_arrives_with_its_kinds_shapes_and_flags(sent):
-    header = encode_header(sent)
+def test_what_is_packed_arrives_with_its_kinds_shapes_flags_and_form(sent):
+    flags = tuple(x.is_floating_point() for x in sent)
+    header = encode_header(Parcel(tuple(sent), flags, ["größe", None, -0.5]))
     assert (header.dtype, header.shape) == (torch.int64, (HEADER_WORDS,))
-    payload, views, flags = allocate_for_header(header)
+    payload, (views, received_flags, form) = allocate_for_header(header)
     message = pack(sent)
     assert (message.dtype, message.shape) == (payload.dtype, payload.shape)
     payload.copy_(message)
     assert [(x.dtype, x.shape) for x in views] == [(x.dtype, x.shape) for x in sent]
     assert all(torch.equal(view, x) for view, x in zip(views, sent, strict=True))
-    assert list(flags) == [x.requires_grad for x in sent]
+    assert (received_flags, form) == (flags, ["größe", None, -0.5])
     assert all(view.data_ptr() % ALIGNMENT == 0 for view in views if view.numel())
 
 
@@ -77,68 +78,40 @@ def test_a_single_tensor_is_sent_from_where_it_lies():
     assert pack([x.t()]).data_ptr() != x.data_ptr()
 
 
-def test_as_many_tensors_and_dims_as_there_may_be():
-    sent = [torch.ones([1] * DIMS_MAX)] * TENSORS_MAX
-    payload, views, _ = allocate_for_header(encode_header(sent))
-    payload.copy_(pack(sent))
-    assert all(torch.equal(view, x) for view, x in zip(views, sent, strict=True))
-
-
 @pytest.mark.parametrize(
-    ("tensors", "reason"),
+    ("kinds", "reason"),
     [
-        ([torch.ones(1)] * (TENSORS_MAX + 1), f"a layer may pass at most {TENSORS_MAX} to the next"),
-        ([torch.ones([1] * (DIMS_MAX + 1))], f"torch.float32 of {DIMS_MAX + 1} dims.* can't be sent"),
-        ([torch.ones(1, dtype=torch.complex64)], "torch.complex64 of 1 dims.* can't be sent"),
+        ([(-1, [2])], "no natural number"),
+        ([(len(DTYPES), [2])], "out of range"),
+        ([(0, [-2, -2])], "no natural number"),
+        ([(0, [2.0])], "no natural number"),
+        ([(0, 2)], "can't be read"),
+        ([(0, [PAYLOAD_BYTES_MAX // 4 + 1])], "the bound is"),
+        ([(0, [1 << 62, 4, 4])], "the bound is"),
+        ([(0, [1 << 62, 4, 0])], "the bound is"),
+        ([(8, [PAYLOAD_BYTES_MAX]), (8, [1])], "the bound is"),
     ],
 )
-def test_what_cannot_travel_is_refused_where_it_is_made(tensors, reason):
-    with pytest.raises(ConfigError, match=reason):
-        encode_header(tensors)
-
-
-@pytest.mark.parametrize(
-    ("header", "reason"),
-    [
-        (header_of(count=-1), "of -1 tensors"),
-        (header_of(count=TENSORS_MAX + 1), f"of {TENSORS_MAX + 1} tensors"),
-        (header_of((-1, 0, (2,))), "of kind -1"),
-        (header_of((len(DTYPES), 0, (2,))), f"of kind {len(DTYPES)}"),
-        (header_of((0, 0, (1,) * (DIMS_MAX + 1))), r"shape \[1, 1"),
-        (header_of((0, 0, (-2, -2))), r"shape \[-2, -2"),
-        (header_of((0, 2, (2,))), "that takes a gradient: 2"),
-        (header_of((4, 1, (2,))), r"torch.int64 that takes a gradient: 1"),
-        (header_of((0, 0, (PAYLOAD_BYTES_MAX // 4 + 1,))), "the bound is"),
-        (header_of((0, 0, ((1 << 62), 4, 4))), "the bound is"),
-        (header_of((0, 0, ((1 << 62), 4, 0))), "the bound is"),
-        (header_of((8, 0, (PAYLOAD_BYTES_MAX,)), (8, 0, (1,))), "the bound is"),
-    ],
-)
-def test_a_header_that_is_none_is_refused(header, reason):
+def test_a_header_with_impossible_tensors_is_refused(kinds, reason):
     with pytest.raises(ProtocolError, match=reason):
-        allocate_for_header(header)
+        allocate_for_header(header_of([kinds, [], []]))
 
 
-word = st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(-2, 12)
+@pytest.mark.parametrize("text", [b"", b"\xff", b"[]", b"[[], 1, []]", b"[" * DESCRIPTION_BYTES_MAX])
+def test_a_header_that_is_none_is_refused(text):
+    with pytest.raises(ProtocolError, match="can't be read"):
+        allocate_for_header(header_of(text))
+
+
+values = st.recursive(st.integers(-2, 12) | st.none() | st.floats(), lambda inner: st.lists(inner, max_size=3))
 
 
 @settings(max_examples=200, deadline=None)
-@given(messages, st.dictionaries(st.integers(0, 3 * WORDS), word, max_size=6))
-def test_any_header_is_refused_or_described(sent, changes):
+@given(st.lists(st.tuples(values, values), max_size=3), values, values)
+def test_any_header_is_refused_or_described(kinds, flags, form):
     """Whatever comes in: a refusal, or room for just what is announced."""
-    words = encode_header(sent).tolist()
-    for place, value in changes.items():
-        words[place] = value
-    announced = words[1 : 1 + max(0, words[0]) * WORDS]
-    if any(size > 1 << 16 and size <= PAYLOAD_BYTES_MAX for size in announced):
-        return  # within bounds, but more memory than a test needs
     try:
-        payload, views, flags = allocate_for_header(torch.tensor(words, dtype=torch.int64))
+        _, parcel = allocate_for_header(header_of([kinds, flags, form]))
     except ProtocolError:
         return
-    assert payload.numel() <= PAYLOAD_BYTES_MAX
-    assert len(views) == len(flags) == words[0]
-    for number, (view, flag) in enumerate(zip(views, flags, strict=True)):
-        kind, told, dims, *shape = words[1 + number * WORDS : 1 + (number + 1) * WORDS]
-        assert (view.dtype, tuple(view.shape), flag) == (DTYPES[kind], tuple(shape[:dims]), bool(told))
-        view.requires_grad_(flag)
+    assert [(x.dtype, [*x.shape]) for x in parcel.tensors] == [(DTYPES[kind], shape) for kind, shape in kinds]

@@ -12,6 +12,7 @@ from support.stages import (
     Rows,
     Sums,
     alone,
+    carried,
     compute,
     compute_backward,
     compute_forward,
@@ -27,6 +28,7 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
+from elaswave.engines.pipeline.execution.messages import Parcel
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError, NumericsError
@@ -109,10 +111,10 @@ def test_nothing_is_kept_of_a_forward_below_all_missing_layers():
     way = [(0, 0, 3), (1, 3, LAYERS)]
     missing = ((4, LAYERS),)
     compute_forward(members, way, 0, missing)
-    outputs = members[0].forward(1, 0, 0, 3, (), (), missing)
-    assert not any(x.requires_grad for x in outputs)
+    outputs = members[0].forward(1, 0, 0, 3, Parcel(), missing)
+    assert not any(x.grad_fn for x in outputs.tensors)
     with pytest.raises(KeyError):
-        members[0].backward_input(1, 0, 0, 3, ())
+        members[0].backward_input(1, 0, 0, 3, Parcel())
 
 
 def test_uses_of_a_tied_weight_on_two_stages_add_up():
@@ -130,23 +132,22 @@ def test_uses_of_a_tied_weight_on_two_stages_add_up():
 
 def test_what_goes_from_segment_to_segment_are_tuples_of_any_dtypes():
     stage = whole_stage(dtype=torch.bfloat16)
-    x, tokens = stage.forward(1, 0, 0, 2, (), (), ALL)
-    assert (x.dtype, x.requires_grad) == (torch.bfloat16, True)
-    assert (tokens.dtype, tokens.requires_grad) == (torch.int64, False)
-    received = (x.detach().clone(), tokens.clone())
-    (loss,) = stage.forward(1, 0, 2, LAYERS, received, (True, False), ALL)
+    received = carried(stage.forward(1, 0, 0, 2, Parcel(), ALL))
+    x, tokens = received.tensors
+    assert (x.dtype, tokens.dtype, received.takes_gradient) == (torch.bfloat16, torch.int64, (True, False))
+    (loss,) = stage.forward(1, 0, 2, LAYERS, received, ALL).tensors
     assert loss.dtype == torch.float32
-    (gradient,) = stage.backward_input(1, 0, 2, LAYERS, ())
-    assert (gradient.dtype, gradient.shape) == (x.dtype, x.shape)
-    assert stage.backward_input(1, 0, 0, 2, (gradient,)) == ()
+    gradients = stage.backward_input(1, 0, 2, LAYERS, Parcel())
+    assert [(gradient.dtype, gradient.shape) for gradient in gradients.tensors] == [(x.dtype, x.shape)]
+    assert stage.backward_input(1, 0, 0, 2, gradients).tensors == ()
 
 
 def test_unfinished_passes_of_a_step_are_dropped():
     stage = whole_stage()
-    stage.forward(1, 3, 0, LAYERS, (), (), ALL)
+    stage.forward(1, 3, 0, LAYERS, Parcel(), ALL)
     stage.drop_passes()
     with pytest.raises(KeyError):
-        stage.backward_input(1, 3, 0, LAYERS, ())
+        stage.backward_input(1, 3, 0, LAYERS, Parcel())
     compute([stage], [(0, 0, LAYERS)], 1)
     stage.gradients.begin()
     for micro_batch in range(MICRO_BATCHES):
@@ -199,18 +200,18 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
 
 def test_holding_the_same_layers_only_drops_unfinished_passes():
     stage = whole_stage()
-    stage.forward(1, 0, 0, LAYERS, (), (), ALL)
+    stage.forward(1, 0, 0, LAYERS, Parcel(), ALL)
     weights, sums = stage.weights, stage.gradients.sums
     stage.hold(range(LAYERS), weights.buckets.keys, 5)
     assert stage.weights is weights
     assert stage.gradients.sums is sums
     with pytest.raises(KeyError):
-        stage.backward_input(1, 0, 0, LAYERS, ())
+        stage.backward_input(1, 0, 0, LAYERS, Parcel())
 
 
 def test_a_layer_that_is_not_held_cannot_be_computed():
     with pytest.raises(KeyError):
-        hold(empty_stage(), [0, 1]).forward(1, 0, 0, 3, (), (), ALL)
+        hold(empty_stage(), [0, 1]).forward(1, 0, 0, 3, Parcel(), ALL)
 
 
 def test_the_next_version_of_the_weights_is_computed_with_wherever_it_lies():
@@ -272,8 +273,8 @@ class Loud(nn.Module):
 )
 def test_a_gradient_that_is_not_finite_names_parameter_micro_batch_and_value(factor, told):
     stage = whole_stage(layers_of(Toy(Loud(factor))))
-    stage.forward(1, 4, 0, 2, (), (), ((0, 2),))
-    stage.backward_input(1, 4, 0, 2, ())
+    stage.forward(1, 4, 0, 2, Parcel(), ((0, 2),))
+    stage.backward_input(1, 4, 0, 2, Parcel())
     with pytest.raises(NumericsError, match=rf"^{told}; .*optimizer.lr"):
         stage.backward_weight(4, 0, 2)
     assert stage.gradients.summed_layers == {}
@@ -285,8 +286,8 @@ def test_immediate_and_deferred_gradients_give_the_same_sums(dtype):
     missing = ((0, 1), (2, LAYERS))
     for stage, at_once in zip(stages, (False, True), strict=True):
         for micro_batch in range(MICRO_BATCHES):
-            stage.forward(1, micro_batch, 0, LAYERS, (), (), missing)
-            stage.backward_input(1, micro_batch, 0, LAYERS, (), at_once=at_once)
+            stage.forward(1, micro_batch, 0, LAYERS, Parcel(), missing)
+            stage.backward_input(1, micro_batch, 0, LAYERS, Parcel(), at_once=at_once)
             stage.backward_weight(micro_batch, 0, LAYERS)
     assert same_sums(sums_of([stages[0]]), sums_of([stages[1]]))
 
@@ -374,7 +375,7 @@ def test_a_layer_may_begin_to_draw_late():
 def test_layers_that_keep_something_from_one_micro_batch_to_the_next_are_refused():
     stage = whole_stage(layers_of(Toy(nn.InstanceNorm1d(5, track_running_stats=True))))
     with pytest.raises(ConfigError, match=r"layer 1'?: changes its buffers? .*in forward; keep nothing"):
-        stage.forward(1, 0, 0, 2, (), (), ((0, 2),))
+        stage.forward(1, 0, 0, 2, Parcel(), ((0, 2),))
 
 
 def test_buffers_that_are_only_read_or_made_on_first_use_are_welcome():
@@ -390,16 +391,6 @@ def test_buffers_that_are_only_read_or_made_on_first_use_are_welcome():
 
     stage = whole_stage(layers_of(Toy(Shifted())))
     assert compute([stage], [(0, 0, 2)], 0) == compute([stage], [(0, 0, 2)], 0)
-
-
-def test_what_cannot_travel_from_layer_to_layer_is_refused():
-    class Named(nn.Module):
-        def forward(self, x):
-            return x, "a name"
-
-    stage = whole_stage(layers_of(Toy(Named())))
-    with pytest.raises(ConfigError, match=r"Tensor, str.*must give a tensor or a tuple of tensors"):
-        stage.forward(1, 0, 0, 2, (), (), ((0, 2),))
 
 
 def test_the_first_layer_may_take_a_dict_and_the_last_may_return_one():

@@ -1,0 +1,79 @@
+"""The dtypes of a layer's buffers.
+
+Weights are cast to `training.precision`, also frozen ones that have become buffers. Other buffers keep float32 wherever
+the layer allows it: in bfloat16, a rotary frequency would be off by radians at position 4,096. A table that is added to
+the activations, however, would make them float32, and the next product fail. Nothing tells these apart but a trial.
+"""
+
+from collections.abc import Callable, Container, Iterator
+
+import torch
+from torch import nn
+
+from elaswave.base.grouping import grouped
+from elaswave.base.log import warn_once, worker_log
+
+FROZEN = "_elaswave_frozen"
+"""Name of a module's attribute with the names of its buffers that were parameters."""
+
+
+def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = frozenset()) -> None:
+    """Turn frozen parameters into buffers, so that the optimizer keeps no state for them."""
+    for part in module.modules():
+        for name, parameter in list(part.named_parameters(recurse=False)):
+            if not parameter.requires_grad and parameter not in excepted:
+                delattr(part, name)
+                part.register_buffer(name, parameter.detach())
+                vars(part).setdefault(FROZEN, set()).add(name)
+
+
+def cast_weights(layer: nn.Module, dtype: torch.dtype) -> nn.Module:
+    """Cast a layer's weights to `dtype`, and its other real buffers to float32; complex ones stay as they are."""
+    tables = {id(table) for _, table in _tables_of(layer)}
+    return layer._apply(lambda x: x.to(torch.float32 if id(x) in tables else dtype) if x.is_floating_point() else x)
+
+
+def has_wider_buffers(layer: nn.Module, dtype: torch.dtype) -> bool:
+    return any(table.dtype is not dtype for _, table in _tables_of(layer))
+
+
+def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Callable[[], object]) -> None:
+    """Cast those float32 buffers to `dtype` with which the layer would fail, or return other dtypes.
+
+    `output_dtypes` calls the layer. Buffers of one name are tried together.
+    """
+    by_name = grouped([(name, (table, table.data, table.to(dtype))) for name, table in _tables_of(layer)])
+
+    def keep_wide(names: Container[str]) -> None:
+        for name, tables in by_name.items():
+            for table, wide, narrow in tables:
+                table.data = wide if name in names else narrow
+
+    def dtypes_with(names: Container[str]) -> object:
+        keep_wide(names)
+        try:
+            return output_dtypes()
+        except torch.OutOfMemoryError:  # it must not decide the bits
+            raise
+        except (RuntimeError, ValueError, TypeError, AssertionError):
+            return None
+
+    expected = dtypes_with(())
+    kept: list[str] = []
+    for name in by_name:
+        if expected is None or dtypes_with([*kept, name]) == expected:
+            kept.append(name)
+    keep_wide(kept)
+    for name, tables in by_name.items():
+        if name not in kept and not all(torch.equal(wide, narrow) for _, wide, narrow in tables):
+            why = "as its layer would fail or return float32 otherwise"
+            advice = "To keep float32, cast what the layer computes from it, as with .to(x.dtype)"
+            warn_once(worker_log, f"the buffer {name} is rounded to {dtype}, {why}. {advice}")
+
+
+def _tables_of(layer: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield a layer's real buffers that are no frozen weights, each with its name in its module."""
+    for part in layer.modules():
+        for name, buffer in part.named_buffers(recurse=False):
+            if buffer.is_floating_point() and name not in vars(part).get(FROZEN, ()):
+                yield name, buffer
