@@ -1,6 +1,7 @@
 """A small model that is hard to divide, stages that hold parts of it, and micro-batches computed segment by segment."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -224,3 +225,47 @@ def alone(
     way = [(0, 0, stage.layers.num_layers)]
     losses = {micro_batch: compute([stage], way, micro_batch, step=step) for micro_batch in micro_batches}
     return losses, sums_of([stage])
+
+
+class Calls(nn.Module):
+    """A layer of a function, which gets a linear layer and the input."""
+
+    def __init__(self, function: Callable[[nn.Linear, Any], Any], **buffers: torch.Tensor) -> None:
+        super().__init__()
+        self.function, self.linear = function, nn.Linear(WIDTH, WIDTH)
+        for name, buffer in buffers.items():
+            self.linear.register_buffer(name, buffer)
+
+    def forward(self, x: Any) -> Any:
+        return self.function(self.linear, x)
+
+
+class Vectors:
+    """The same micro-batch of vectors, again and again."""
+
+    inputs, targets = torch.randn(2, 4, WIDTH, generator=torch.Generator().manual_seed(0))
+
+    def ids(self, step: int, micro_batch: int) -> tuple[int, ...]:
+        return (micro_batch,)
+
+    def batch(self, ids: Sequence[int]) -> tuple[Any, torch.Tensor]:
+        return self.inputs, self.targets
+
+
+def squared_error(output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return (output.float() - targets).square().sum()
+
+
+def first_stage(
+    layers: Sequence[Any], loss: Callable[..., Any] = squared_error, *, may_be_cut: bool = True, **options: Any
+) -> Stage:
+    """A stage with all these layers for `Vectors`, at the start of a job."""
+    stage = whole_stage(Layers(layers, seed=0, loss=loss), source=Vectors(), **options)
+    stage.may_be_cut, stage.trial_step = may_be_cut, 1
+    return stage
+
+
+def loss_with_cuts(stage: Stage, *cuts: int, step: int = 1) -> float:
+    """The summed loss of a micro-batch, whose gradients are added to the stage's sums."""
+    way = [(0, *segment) for segment in pairwise([0, *cuts, stage.layers.num_layers])]
+    return compute([stage], way, 0, step=step) * stage.loss.targets_per_step

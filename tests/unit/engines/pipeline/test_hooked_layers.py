@@ -196,4 +196,4 @@ def test_hooks_reach_the_objects_that_they_belong_to() -> None:
     recorder, layer = Recorder(), nn.Linear(4, 4)
     layer.register_forward_hook(recorder.note)
     trained([layer, nn.Linear(4, 1)], X)
-    assert recorder.calls == STEPS * 4
+    assert recorder.calls == STEPS * 4 + 1  # with the trial pass

@@ -1,0 +1,130 @@
+"""Layers keep what the script has set up: their buffers' precision, their modes, and their compilation."""
+
+import pytest
+import torch
+from support.stages import WIDTH, Calls, Vectors, first_stage, loss_with_cuts, squared_error
+from torch import nn
+
+from elaswave import LayerSpec
+from elaswave.engines.pipeline.execution import buffers, modes
+from elaswave.errors import ConfigError
+
+FREQUENCIES = 10_000 ** -(torch.arange(WIDTH) / WIDTH)
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    texts = set()
+    for module in (buffers, modes):
+        monkeypatch.setattr(module, "warn_once", lambda log, text: texts.add(text))
+    return texts
+
+
+def plain_loss(layers):
+    return squared_error(nn.Sequential(*layers)(Vectors.inputs), Vectors.targets).item()
+
+
+def buffers_of(stage, number=0):
+    return dict(stage._modules[number].linear.named_buffers())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_complex_buffer_stays_complex(dtype):
+    turns = torch.exp(1j * FREQUENCIES)
+    layers = [Calls(lambda linear, x: (linear(x).float() * linear.turns).imag, turns=turns)]
+    expected = plain_loss(layers)
+    stage = first_stage(layers, dtype=dtype)
+    assert loss_with_cuts(stage) == pytest.approx(expected, rel=1e-6 if dtype is torch.float32 else 2e-2)
+    assert torch.equal(buffers_of(stage)["turns"], turns)
+
+
+def rotates_and_adds(linear, x):
+    return linear(x * (4095 * linear.frequencies).cos().to(x.dtype) + linear.table + linear.mask)
+
+
+@pytest.mark.parametrize("evaluates_first", [False, True])
+@pytest.mark.parametrize("as_spec", [False, True])
+def test_frequencies_keep_float32_beside_tables_that_need_the_cast(as_spec, evaluates_first, warnings):
+    def make():
+        return Calls(rotates_and_adds, table=FREQUENCIES.sin(), frequencies=FREQUENCIES.clone(), mask=torch.ones(WIDTH))
+
+    stage = first_stage([LayerSpec(make) if as_spec else make() for _ in range(2)], dtype=torch.bfloat16)
+    if evaluates_first:
+        stage.evaluate([0], 0, 2, Vectors.inputs)
+    assert loss_with_cuts(stage, 1) == loss_with_cuts(stage, step=2)
+    for number in range(2):
+        held = buffers_of(stage, number)
+        assert torch.equal(held["frequencies"], FREQUENCIES)
+        assert held["table"].dtype is held["mask"].dtype is torch.bfloat16
+    assert [text.split(",")[0] for text in warnings] == ["the buffer table is rounded to torch.bfloat16"]
+
+
+def test_a_table_that_would_make_the_output_float32_is_cast():
+    layers = [Calls(lambda linear, x: x + linear.table, table=FREQUENCIES.double()), nn.Linear(WIDTH, WIDTH)]
+    assert loss_with_cuts(first_stage(layers, dtype=torch.bfloat16)) == pytest.approx(
+        loss_with_cuts(first_stage(layers)), rel=2e-2
+    )
+
+
+def test_frozen_weights_are_cast_like_trained_ones(warnings):
+    layer = Calls(lambda linear, x: (x.float() @ linear.weight.float()).to(x.dtype)).requires_grad_(False)
+    buffers.frozen_to_buffers(layer)
+    stage = first_stage([layer, nn.Linear(WIDTH, WIDTH)], dtype=torch.bfloat16)
+    assert {buffer.dtype for buffer in buffers_of(stage).values()} == {torch.bfloat16}
+    assert not warnings
+
+
+def backbone_and_head():
+    norm = nn.BatchNorm1d(WIDTH)
+    norm.running_mean.normal_()
+    return nn.Sequential(nn.Sequential(nn.Linear(WIDTH, WIDTH), norm, nn.Dropout(0.5)), nn.Linear(WIDTH, WIDTH))
+
+
+def test_a_backbone_in_eval_stays_so_also_after_an_evaluation(warnings):
+    net = backbone_and_head()
+    net[0].eval()
+    expected = plain_loss(net)
+    stage = first_stage(net)
+    assert loss_with_cuts(stage, 1) == pytest.approx(expected)
+    stage.evaluate([0], 0, 2, Vectors.inputs)
+    net.eval()
+    assert loss_with_cuts(stage, step=2) == pytest.approx(expected)
+    assert not warnings
+    net.train()
+    assert loss_with_cuts(stage, step=3) == pytest.approx(expected)
+    assert warnings == {modes.CHANGED}
+
+
+def test_a_model_that_is_in_eval_as_a_whole_trains():
+    net = backbone_and_head().eval()
+    with pytest.raises(ConfigError, match=r"0.1 \(BatchNorm1d\) mixes samples"):
+        first_stage(net)
+    del net[0][1]
+    assert loss_with_cuts(first_stage(net)) != pytest.approx(plain_loss(net))
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_the_modes_of_the_first_step_count(trains):
+    net = backbone_and_head()
+    del net[0][1]
+    net[0].eval()
+    without_dropout = plain_loss(net)
+    net[0].train(not trains)
+    stage = first_stage(net)
+    net[0].train(trains)
+    assert (loss_with_cuts(stage) != pytest.approx(without_dropout)) is trains
+
+
+def test_a_compiled_module_runs_compiled_on_the_weights_of_its_copy():
+    runs = []
+
+    def backend(graph, example_inputs):
+        return lambda *inputs: (runs.append(inputs), graph.forward(*inputs))[1]
+
+    net = nn.Sequential(nn.Sequential(Calls(lambda linear, x: linear(x).tanh())), nn.Linear(WIDTH, WIDTH))
+    expected = plain_loss(net)
+    net[0][0].compile(backend=backend, fullgraph=True)
+    stage = first_stage(net, dtype=torch.bfloat16)
+    assert loss_with_cuts(stage, 1) == pytest.approx(expected, rel=2e-2)
+    assert {tensor.dtype for inputs in runs for tensor in inputs} == {torch.bfloat16}
+    assert len(stage.gradients.largest_magnitudes) == 4
