@@ -86,7 +86,8 @@ def _name_of(kind: type) -> str:
 def _find_class(name: str) -> type:
     """Return the container class of this name, from all classes that exist in this process."""
     qualified_name = name.split(":")[1:2]
-    for kind in _subclasses(object, set()):
+    # The newest first: `dataclass(slots=True)` leaves an older class of the same name behind.
+    for kind in reversed([*_subclasses(object, set())]):
         if [kind.__qualname__] == qualified_name and _is_container(kind) and _name_of(kind) == name:
             return _classes_by_name.setdefault(name, kind)
     raise ConfigError("model", name, "the next stage doesn't know this class; define it outside of forward")

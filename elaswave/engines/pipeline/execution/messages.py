@@ -21,7 +21,7 @@ DTYPES = (
     torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8,
     torch.uint8, torch.bool, torch.complex64, torch.complex128,
 )  # fmt: skip
-DESCRIPTION_BYTES_MAX = 4096  # enough for about a hundred tensors
+DESCRIPTION_BYTES_MAX = 4096  # enough for 90 tensors of four dims
 SENT_AT, DESCRIPTION_BYTES, DESCRIPTION = range(3)  # indices of the header's words
 HEADER_WORDS = DESCRIPTION + DESCRIPTION_BYTES_MAX // 8
 PAYLOAD_BYTES_MAX = 1 << 34

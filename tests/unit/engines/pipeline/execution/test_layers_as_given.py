@@ -61,9 +61,8 @@ def test_frequencies_keep_float32_beside_tables_that_need_the_cast(as_spec, eval
 
 def test_a_table_that_would_make_the_output_float32_is_cast():
     layers = [Calls(lambda linear, x: x + linear.table, table=FREQUENCIES.double()), nn.Linear(WIDTH, WIDTH)]
-    assert loss_with_cuts(first_stage(layers, dtype=torch.bfloat16)) == pytest.approx(
-        loss_with_cuts(first_stage(layers)), rel=2e-2
-    )
+    expected = squared_error(layers[1](Vectors.inputs + FREQUENCIES), Vectors.targets).item()
+    assert loss_with_cuts(first_stage(layers, dtype=torch.bfloat16)) == pytest.approx(expected, rel=2e-2)
 
 
 def test_frozen_weights_are_cast_like_trained_ones(warnings):
