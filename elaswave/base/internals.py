@@ -114,8 +114,12 @@ PIPELINE_INTERNALS = Patch(
         "torch.nn.utils.parametrizations:_SpectralNorm",
         "torch.autograd.graph:_engine_run_backward",
         "torch._subclasses:FakeTensorMode",
+        "torch.nn:Module.{_apply, _call_impl, _compiled_call_impl}",
+        "torch.nn.modules._functions:BackwardHookFunction._backward_cls._forward_cls",
+        "torch:{Tensor._is_view, _C._autograd._get_creation_meta, _C._FunctionBase._sequence_nr}",
+        "torch.autograd:_get_sequence_nr",
     ),
-    reason="A pipeline copies layers with their hooks, and runs their backward passes one by one. `plan` sizes them.",
+    reason="A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them.",
     tested="torch",
     switch="Only with pipeline parallelism.",
 )
