@@ -81,7 +81,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     if arguments.deepspeed is not None:
         from elaswave.engines.deepspeed.settings import overrides_of
 
-        overrides = [*overrides_of(arguments.deepspeed, arguments.workers), *overrides]
+        overrides = [*overrides_of(arguments.deepspeed, arguments.workers, arguments.config, overrides), *overrides]
     config = complete(load(arguments.config, overrides))
     preflight.check_config(config)
     overrides = [*overrides, *_resume_override(config)]

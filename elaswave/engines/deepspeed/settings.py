@@ -1,5 +1,6 @@
 """Reads a DeepSpeed config and its batch sizes, and adapts it for the stock engine and the pipeline engine."""
 
+import inspect
 import json
 import logging
 import math
@@ -9,11 +10,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import torch
+from torch.optim import lr_scheduler
+
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.config_keys import AUTO, is_off
 from elaswave.base.encoding import read_text
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
+from elaswave.config.loading import apply_overrides, from_mapping, read_toml
 from elaswave.engines.deepspeed.config import ZeroConfig, read_config
 from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError, NotElastic
@@ -276,7 +281,8 @@ def torch_optimizer_of(block: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
     """Translate DeepSpeed's `optimizer` block into `--optimizer.*` overrides of ElasWave's config."""
     kind, options = torch_optimizer_of(block)
-    rate = f"--optimizer.lr={options.pop('lr', 1e-3)}"
+    default_rate = inspect.signature(getattr(torch.optim, kind)).parameters["lr"].default
+    rate = f"--optimizer.lr={options.pop('lr', default_rate)}"
     if kind != "AdamW":
         overrides = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
         return [f"--optimizer.name=torch.optim:{kind}", rate, *overrides]
@@ -292,10 +298,11 @@ def _scheduler_overrides(block: Mapping[str, Any]) -> Overrides:
     """Translate DeepSpeed's `scheduler` block into `--optimizer.scheduler*` overrides of ElasWave's config."""
     kind = str(block.get("type", ""))
     if not kind.isidentifier():
-        raise ConfigError("scheduler.type", kind, "name a scheduler of DeepSpeed, such as WarmupLR")
+        raise ConfigError("scheduler.type", kind, "name a scheduler of DeepSpeed or torch, such as WarmupLR")
+    module = lr_scheduler.__name__ if hasattr(lr_scheduler, kind) else SCHEDULERS
     options = block.get("params", {}).items()
     overrides = [f"--optimizer.scheduler_options.{name}={json.dumps(value)}" for name, value in options]
-    return [f"--optimizer.scheduler={SCHEDULERS}:{kind}", *overrides]
+    return [f"--optimizer.scheduler={module}:{kind}", *overrides]
 
 
 def _checkpointing_overrides(block: Mapping[str, Any]) -> Overrides:
@@ -350,13 +357,15 @@ def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) ->
         logger.setLevel(level)
 
 
-def overrides_of(path: str, workers: int) -> list[str]:
+def overrides_of(path: str, workers: int, config_file: str = "", given: Sequence[str] = ()) -> Overrides:
     """Read and validate a DeepSpeed config file, and return the overrides of ElasWave's config that it means.
 
-    The job starts with `workers`, which is also its largest number of workers.
+    The job starts with `workers`, which is also its largest number of workers. Its own `config_file`, and the
+    overrides that the user has `given`, may set the number of stages.
     """
     settings = read(path)
-    batch = batch_of(settings, workers)
+    replicas = max(1, workers // _stages_of(settings, config_file, given))
+    batch = batch_of(settings, replicas)
     overrides = overrides_for(settings, batch)
     validate(settings, batch, range(1, workers + 1))
     if unused := _read_for_pipeline(settings).without_effect:
@@ -364,3 +373,10 @@ def overrides_of(path: str, workers: int) -> list[str]:
     if settings.get("gradient_clipping") is None:
         log.info(CLIPS_BY_DEFAULT)
     return overrides
+
+
+def _stages_of(settings: Mapping[str, Any], config_file: str, given: Sequence[str]) -> int:
+    """Return the job's number of stages: that of the overrides, or else of DeepSpeed's config, or else of its own."""
+    values = read_toml(Path(config_file), "config") if config_file else {}
+    values = apply_overrides(values, [*_translate_block("pipeline", settings.get("pipeline") or {}), *given])
+    return from_mapping({"parallelism": values.get("parallelism", {})}).parallelism.stages

@@ -18,7 +18,6 @@ of the squared gradients per sample, as `ewc` does at the end of each task. This
 A parameter in no group is not trained, but counts for `training.clip_norm`.
 """
 
-import contextlib
 import copy
 import inspect
 import os
@@ -43,11 +42,9 @@ from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.loss import LossSum, count_elements
 from elaswave.engines.pipeline.execution.parameter_table import Parameter
 from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.models.corrections import resumed_manifest
 from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.errors import ConfigError
-from elaswave.run.run_folder import current_run_folder
-from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.norm import rate_at
 from elaswave.state.rng_resharding import Streams
@@ -173,6 +170,7 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
     )
     stage.may_be_cut = config.parallelism.stages > 1
     stage.loss.samples_per_step = train.train_batch_size
+    stage.loss.micro_batches_per_step = config.micro_batches
     stage.loss.load_batch = source.batch
     return stage
 
@@ -394,20 +392,8 @@ def began_with_config_rates(config: Config) -> bool:
 
     Such a training began with the first release, which ignored the optimizer's rates. All workers get the same answer.
     """
-    if not config.checkpoint.resume:
-        return False
-    run_folder = current_run_folder()
-    folder = folders.folder_of_job(config, run_folder)
-    written = [] if run_folder is None or folder is None else folders.list_checkpoints(folder, run_folder.name)
-    with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
-        if written:
-            origin = written[-1]
-        elif config.checkpoint.resume == folders.AUTO:
-            origin = folders.find_resumable(config, run_folder, lambda manifest: "")
-        else:
-            origin = folders.resolve(config.checkpoint.resume, run_folder)
-        return origin is not None and read_manifest(origin).rates_by_config
-    return False
+    manifest = resumed_manifest(config)
+    return manifest is not None and manifest.rates_by_config
 
 
 def _schedule_with_config_rates(optimizer: torch.optim.Optimizer, config: Config) -> "WarmupCosine":

@@ -21,12 +21,11 @@ micro-batches are weighted by their number of labels. The last layer then return
 
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
-from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
@@ -34,23 +33,23 @@ from elaswave.base.log import log
 from elaswave.engines.pipeline.data.torch_dataset import Collate
 from elaswave.engines.pipeline.execution.experts import biases_of
 from elaswave.engines.pipeline.execution.module_copies import ScriptLayer, copy_of, model_error
-from elaswave.engines.pipeline.models.build import frozen_to_buffers
+from elaswave.engines.pipeline.models.comparison import OTHER_VALUES, Probe, shifted
 from elaswave.engines.pipeline.models.cutting import (
     IGNORED_LABEL,
     MODEL_ERRORS,
+    CutLM,
     ModuleLayer,
-    find_parts,
-    next_token_loss,
-    set_training,
+    PartNames,
+    find_cuts,
     shell_of,
 )
+from elaswave.engines.pipeline.models.transformer import frozen_to_buffers
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.arrival import starts_as_main
+from elaswave.state.checkpoint.manifests import Manifest
 
 PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGNORED_LABEL}
 """The keys that a batch may have, each with the value that pads shorter samples."""
-PROBE_TOKENS = 8
-PROBE_TOLERANCE = 1e-4
 
 
 def is_of_transformers(model: object) -> bool:
@@ -65,13 +64,11 @@ def _is_instance(model: object, package: str, kind: str) -> bool:
     return package in sys.modules and isinstance(model, getattr(sys.modules[package], kind))
 
 
-class LoadedLM:
+class LoadedLM(CutLM):
     """The layers of the script's model, which is converted to float32 on the host.
 
     Raises ConfigError unless the layers compute the model's logits for a probe, and with `checks_loss` its loss.
     """
-
-    loss_sum = staticmethod(next_token_loss)
 
     def __init__(self, model: Any, *, checks_loss: bool) -> None:
         """Cut the script's model into layers, and check on a few tokens that they compute what the model does."""
@@ -84,23 +81,27 @@ class LoadedLM:
             log.info(f"the model's weights were {dtype}; they are kept in float32, and computed in training.precision")
         was_training = self._model.training
         model.to("cpu", torch.float32).train()  # the layers keep the kernels of this mode
-        self._parts = find_parts(self._model, "model")
+        cuts = find_cuts(self._model, "model")
         inside = set(self._model.parameters())
         if outside := [name for name, parameter in model.named_parameters() if parameter not in inside]:
             raise model_error(model, f"{outside[0]} belongs to no layer; use adapters inside the layers, such as LoRA")
-        tokens = torch.arange(2 * PROBE_TOKENS).view(2, -1) % self._model.config.get_text_config().vocab_size
-        # masks one token, as padding does
-        probe = {"input_ids": tokens, "attention_mask": (tokens.cumsum(1) > 0).long()}
         # The model's first call installs the hooks that record its routers. The layers must be cut afterwards, or each
         # of their copies would install more.
-        expected = _evaluate(model, probe | {"labels": tokens})
-        self._layers = [self._cut(name) for name in self._parts.layers]
+        try:
+            probe = Probe(model, has_mask=True)
+        except MODEL_ERRORS as error:
+            why = f"is no causal language model that takes input_ids, attention_mask and labels: {error}"
+            raise model_error(model, why) from error
+        self.parts, has_its_loss = probe.first_right_cut(
+            cuts, lambda parts, name: self._cut(parts, name).module, "model"
+        )
+        self._layers = [self._cut(self.parts, name) for name in self.parts.layers]
         model.train(was_training)
-        if not self._computes(probe, expected.logits, expected.loss if checks_loss else None):
-            why = (
-                "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
-            )
-            raise model_error(model, why)
+        if checks_loss and not has_its_loss:
+            raise model_error(model, OTHER_VALUES)
+
+    def resume_from(self, manifest: Manifest) -> Iterator[str]:
+        yield from ()
 
     def layers(self) -> list[ScriptLayer]:
         return self._layers
@@ -108,47 +109,22 @@ class LoadedLM:
     def description(self) -> dict[str, Any]:
         """Return what `elaswave export` needs to build the model again, as JSON values."""
         model = self._model
+        is_tied = model.get_output_embeddings().weight is model.get_input_embeddings().weight
         description = {
             "source": model.name_or_path,
-            "config": model.config.to_dict(),
+            "config": model.config.to_dict() | ({} if is_tied else {"tie_word_embeddings": False}),
             "generation": model.generation_config.to_diff_dict() if model.can_generate() else {},
             "adapters": {name: config.to_dict() for name, config in getattr(model, "peft_config", {}).items()},
         }
         return json.loads(json.dumps(description, default=lambda x: sorted(x) if isinstance(x, set) else str(x)))
 
-    def _cut(self, name: str) -> ScriptLayer:
+    def _cut(self, parts: PartNames, name: str) -> ScriptLayer:
         """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
-        originals = {path: self._model.get_submodule(path) for path in self._parts.modules_of(name)}
+        originals = {path: self._model.get_submodule(path) for path in parts.modules_of(name)}
         copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
-        layer = ModuleLayer(shell_of(self._model, self._parts, name, copies), name, self._parts)
+        layer = ModuleLayer(shell_of(self._model, parts, name, copies), name, parts)
         frozen_to_buffers(layer, excepted=biases_of(layer))
         return ScriptLayer(layer, name, list(originals.values()))
-
-    @torch.no_grad()
-    def _computes(self, probe: Mapping[str, torch.Tensor], logits: torch.Tensor, loss: torch.Tensor | None) -> bool:
-        """Return whether the layers compute these logits for the probe, and this loss if one is given."""
-        output: Any = probe
-        try:
-            for layer in self._layers:
-                output = layer.module.eval()(output)
-        except MODEL_ERRORS:
-            return False
-        is_close = partial(torch.allclose, rtol=PROBE_TOLERANCE, atol=PROBE_TOLERANCE)
-        if not is_close(output[0] if isinstance(output, tuple) else output, logits):
-            return False
-        targets = _shifted(probe["input_ids"])
-        return loss is None or is_close(next_token_loss(output, targets) / (targets != IGNORED_LABEL).sum(), loss)
-
-
-@torch.no_grad()
-def _evaluate(model: Any, batch: Mapping[str, torch.Tensor]) -> Any:
-    """Run the whole model on a test batch in evaluation mode, as the reference for its split into layers."""
-    set_training(model, False)
-    try:
-        return model(**batch, use_cache=False)
-    except MODEL_ERRORS as error:
-        why = f"is no causal language model that takes input_ids, attention_mask and labels: {error}"
-        raise model_error(model, why) from error
 
 
 def token_collator(dataset: object, collate: Collate | None) -> Collate | None:
@@ -173,12 +149,7 @@ def _inputs_and_targets(collate: Collate, samples: list[Any]) -> Any:
         labels = inputs["input_ids"]
         if "attention_mask" in inputs:
             labels = labels.masked_fill(inputs["attention_mask"] == 0, IGNORED_LABEL)
-    return inputs, _shifted(labels)
-
-
-def _shifted(labels: torch.Tensor) -> torch.Tensor:
-    """Return the targets for some labels: the target of each position is the label of the next one."""
-    return functional.pad(labels[:, 1:], (0, 1), value=IGNORED_LABEL)
+    return inputs, shifted(labels)
 
 
 def _pad(samples: Sequence[Any]) -> Any:

@@ -2,25 +2,32 @@
 
 Parameters keep their DeepSpeed names, so each can load the other's checkpoints.
 
+All uses of a tied module share all its parameters, wherever the layers are cut. DeepSpeed does so within a stage.
+Across its stages it shares only `tied_weight_attr`, which has the same result unless both use another parameter, too.
+
 DeepSpeed checks its config for every number of workers.
 """
 
-from collections.abc import Callable, Sequence
+import copy
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import nn
 
+from elaswave.engines.pipeline.execution.loss import MicroBatchMean
 from elaswave.engines.pipeline.execution.module_copies import copy_of
+from elaswave.engines.pipeline.models.corrections import CorrectedModel
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
 from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.manifests import Manifest
 
-LossOfMean = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+LossOfMean = Callable[[Any, Any], torch.Tensor]
 """Output of the last layer and labels -> the mean loss."""
 
 
-class Pipeline:
+class Pipeline(CorrectedModel):
     """The layers of a DeepSpeed `PipelineModule`, as a model for `job.pipeline` or `model.name`.
 
     Args:
@@ -35,7 +42,9 @@ class Pipeline:
 
     def __init__(self, layers: Sequence[Any], loss_fn: LossOfMean) -> None:
         self._layers = list(layers)
-        self._loss_fn = loss_fn
+        self._keys = [getattr(entry, "key", None) for entry in self._layers]
+        self._shares_whole_modules = True
+        self.loss_sum = MicroBatchMean(partial(_mean_loss, loss_fn))
 
     def layers(self) -> list[nn.Module | LayerSpec]:
         """Return the layers in order, with dropout keyed by sample.
@@ -47,19 +56,49 @@ class Pipeline:
             for number, entry in enumerate(self._layers)
         ]
 
-    def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the loss over all targets, so that micro-batches can be added."""
-        return self._loss_fn(output, targets) * targets.numel()
+    def resume_from(self, manifest: Manifest) -> Iterator[str]:
+        if not manifest.release:
+            yield "its loss was wrong if it has labels of -100, or targets of several sizes"
+        later_uses = tuple(f"tied_modules.{key}@{number}." for number, key in enumerate(self._keys))
+        if any(name.startswith(later_uses) for name in manifest.shapes):
+            self._shares_whole_modules = False
+            yield "its tied modules keep sharing only their tied_weight_attr"
+
+    def _name_of(self, number: int) -> str:
+        """Return DeepSpeed's name of a layer. Later uses of a tied module have none there, and get their number."""
+        key = self._keys[number]
+        if key is None:
+            return str(number)
+        return f"tied_modules.{key}" + (f"@{number}" if key in self._keys[:number] else "")
 
     def _spec(self, number: int, entry: Any) -> LayerSpec:
         """Return ElasWave's `LayerSpec` for an entry, with the name and the ties that DeepSpeed gives it."""
-        key = getattr(entry, "key", None)
+        key = self._keys[number]
         if key is None:
-            return LayerSpec(partial(_build_layer, number, entry), name=str(number))
-        earlier_keys = [getattr(layer, "key", None) for layer in self._layers[:number]]
-        name = f"tied_modules.{key}" + (f"@{number}" if key in earlier_keys else "")
-        ties = {attribute: f"{key}.{attribute}" for attribute in entry.tied_weight_attr}
-        return LayerSpec(partial(_build_layer, number, entry), ties=ties, name=name)
+            return LayerSpec(partial(_build_layer, number, entry), name=self._name_of(number))
+        if self._shares_whole_modules:
+            forward_fn = entry.forward_fn
+            entry = copy.copy(self._layers[self._keys.index(key)])  # the first entry of a key makes the module
+            entry.forward_fn = forward_fn
+        tied_names = _parameter_names(entry) if self._shares_whole_modules else entry.tied_weight_attr
+        ties = {name: f"{key}.{name}" for name in tied_names}
+        return LayerSpec(partial(_build_layer, number, entry), ties=ties, name=self._name_of(number))
+
+
+def _mean_loss(loss_fn: LossOfMean, output: Any, labels: Any) -> torch.Tensor:
+    """Call the loss as DeepSpeed does, which turns the list that a tuple of labels is collated into back."""
+    return loss_fn(output, tuple(labels) if isinstance(labels, list) else labels)
+
+
+def _parameter_names(spec: Any) -> list[str]:
+    """Return the names of the parameters that a layer spec makes, if possible without allocating them."""
+    with torch.random.fork_rng(devices=[]):
+        try:
+            with torch.device("meta"):
+                module = spec.build()
+        except Exception:  # some layers can't be built without values
+            module = spec.build()
+    return [name for name, _ in module.named_parameters()]
 
 
 class WithForward(nn.Module):
@@ -74,6 +113,10 @@ class WithForward(nn.Module):
         self._parameters = inner._parameters
         self._buffers = inner._buffers
         self._modules = inner._modules
+
+    def train(self, mode: bool = True) -> Self:
+        self._inner[0].training = mode
+        return super().train(mode)
 
     def forward(self, x: Any) -> Any:
         return self._forward_fn(self._inner[0], x)

@@ -1,5 +1,7 @@
 """A ds_config.json means here what it means there, for any number of ranks; what has no counterpart is refused."""
 
+import json
+
 import pytest
 
 from elaswave.config import load
@@ -9,6 +11,7 @@ from elaswave.engines.deepspeed.settings import (
     check_engine,
     fitting_rank_counts,
     overrides_for,
+    overrides_of,
     read,
     solve_elasticity,
 )
@@ -140,3 +143,15 @@ def test_a_key_that_comes_twice_is_refused(tmp_path):
     path.write_text('{"optimizer": {"params": {"lr": 0.1, "lr": 0.01}}}')
     with pytest.raises(ConfigError, match="'lr' comes twice"):
         read(path)
+
+
+@pytest.mark.parametrize(
+    ("in_toml", "in_json", "given", "replicas"),
+    [(1, "auto", (), 4), (2, "auto", (), 2), (2, 4, (), 1), (1, 4, ("--parallelism.stages", "2"), 2), (8, 8, (), 1)],
+)
+def test_a_batch_grows_with_the_replicas_wherever_the_stages_are_set(in_toml, in_json, given, replicas, tmp_path):
+    pytest.importorskip("deepspeed", reason="needs pip install '.[deepspeed]'")
+    (tmp_path / "job.toml").write_text(f"[parallelism]\nstages = {in_toml}")
+    (tmp_path / "ds.json").write_text(json.dumps({**ADAM, MICRO: 2, STEPS: 3, "pipeline": {"stages": in_json}}))
+    overrides = overrides_of(str(tmp_path / "ds.json"), 4, str(tmp_path / "job.toml"), given)
+    assert f"--training.train_batch_size={6 * replicas}" in overrides

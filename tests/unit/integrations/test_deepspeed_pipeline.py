@@ -2,6 +2,7 @@
 
 import torch
 from support.lazy import Lazy, needs
+from support.stages import compute, layers_of, same_sums, sums_of, whole_stage
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -42,3 +43,23 @@ def test_a_pipeline_module_runs_unchanged():
     expected = torch.tanh(linear(embedding[tokens])) @ embedding.t()
     torch.testing.assert_close(whole(tokens), expected)
     torch.testing.assert_close(whole.loss_sum(whole(tokens), labels) / labels.numel(), mean_loss(expected, labels))
+
+
+def test_a_tied_module_is_shared_whole_with_the_same_bits_wherever_it_is_cut():
+    def stage():
+        blocks = [pipe.TiedLayerSpec("block", nn.Linear, 8, 8) for _ in range(3)]
+        return whole_stage(layers_of(Pipeline([specs()[0], *blocks, specs()[-1]], mean_loss)))
+
+    alone = stage()
+    expected = compute([alone], [(0, 0, 5)], 0)
+    assert [name for name in alone.layers.parameter_table.shapes() if "@" in name] == []
+    for cut in range(1, 5):
+        two = [stage(), stage()]
+        assert compute(two, [(0, 0, cut), (1, cut, 5)], 0) == expected
+        assert same_sums(sums_of([alone]), sums_of(two))
+
+
+def test_a_forward_function_sees_the_mode_of_its_module():
+    spec = pipe.TiedLayerSpec("key", nn.Linear, 2, 2, forward_fn=lambda module, x: module.training)
+    layer = Layers(Pipeline([spec], mean_loss), seed=1).build(0)
+    assert (layer(None), layer.eval()(None)) == (True, False)

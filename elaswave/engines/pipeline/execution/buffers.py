@@ -12,19 +12,7 @@ from torch import nn
 
 from elaswave.base.grouping import grouped
 from elaswave.base.log import warn_once, worker_log
-
-FROZEN = "_elaswave_frozen"
-"""Name of a module's attribute with the names of its buffers that were parameters."""
-
-
-def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = frozenset()) -> None:
-    """Turn frozen parameters into buffers, so that the optimizer keeps no state for them."""
-    for part in module.modules():
-        for name, parameter in list(part.named_parameters(recurse=False)):
-            if not parameter.requires_grad and parameter not in excepted:
-                delattr(part, name)
-                part.register_buffer(name, parameter.detach())
-                vars(part).setdefault(FROZEN, set()).add(name)
+from elaswave.engines.pipeline.models.transformer import FROZEN
 
 
 def cast_weights(layer: nn.Module, dtype: torch.dtype) -> nn.Module:

@@ -10,6 +10,7 @@ NaN gradient with exact numerics, it names the parameter and the samples.
 import copy
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -58,6 +59,19 @@ class TargetCount(NamedTuple):
 
 SumAndCount = Callable[[Any, Any], tuple[torch.Tensor, TargetCount]]
 """Output of the last layer and targets -> the sum of the losses, and the targets that count in it."""
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatchMean:
+    """A loss that averages over a micro-batch. A step's loss is the mean of these means, as in DeepSpeed.
+
+    A call returns the sum over the targets that count, as an evaluation needs it.
+    """
+
+    mean: Callable[[Any, Any], torch.Tensor]
+
+    def __call__(self, output: Any, targets: Any) -> torch.Tensor:
+        return self.mean(output, targets) * count_elements(targets, IGNORED)
 
 
 def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[SumAndCount, bool]:
@@ -274,8 +288,10 @@ class Loss:
         self._loss_sum = loss_sum
         self.targets_per_step = targets_per_step
         self.sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
-        self._mean_checks_left = 0 if is_of_torch else MEAN_CHECKS_MAX
+        self._mean_checks_left = 0 if is_of_torch or isinstance(loss_sum, MicroBatchMean) else MEAN_CHECKS_MAX
+        self._device = CPU
         self.samples_per_step = 1
+        self.micro_batches_per_step = 1
         self.has_single_samples = False
         self.count = TargetCount(0, 0.0)
         self._divisor = float(targets_per_step)
@@ -284,6 +300,7 @@ class Loss:
 
     def set_device(self, device: torch.device) -> None:
         """Set the device of outputs; targets are on the host."""
+        self._device = device
         self.sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
 
     def part(self, output: Any, targets: Any) -> torch.Tensor:
@@ -293,7 +310,12 @@ class Loss:
         """
         if self._mean_checks_left:
             self._check_not_mean(output, targets)
-        total, self.count = self.sum_and_count(output, targets)
+        if isinstance(self._loss_sum, MicroBatchMean):  # each micro-batch has the same weight, whatever its targets
+            weight = self.targets_per_step / self.micro_batches_per_step
+            total = self._loss_sum.mean(output, copy_to_device(targets, self._device)) * weight
+            self.count = TargetCount(count_elements(targets, IGNORED), weight)
+        else:
+            total, self.count = self.sum_and_count(output, targets)
         self._output = output
         is_divided_by_own_count = self.has_single_samples and self.count.weight > 0
         self._divisor = self.count.weight * self.samples_per_step if is_divided_by_own_count else self.targets_per_step

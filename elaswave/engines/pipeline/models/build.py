@@ -1,7 +1,7 @@
 """Build the model that a config names. It may start from weights in a file, and train all of them or only adapters."""
 
 import math
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -11,9 +11,16 @@ from torch import Tensor, nn
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
-from elaswave.engines.pipeline.models.huggingface import from_path
+from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
 from elaswave.engines.pipeline.models.shape import shape_of
-from elaswave.engines.pipeline.models.transformer import GPT, Encoder, LayeredModel, LayerSpec, keep_attributes
+from elaswave.engines.pipeline.models.transformer import (
+    GPT,
+    Encoder,
+    LayeredModel,
+    LayerSpec,
+    frozen_to_buffers,
+    keep_attributes,
+)
 from elaswave.errors import ConfigError
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
@@ -95,10 +102,12 @@ class PretrainedModel:
 
     def __init__(self, model: LayeredModel, config: Model) -> None:
         """Wrap a model, so that each layer loads its initial weights from the file `config.base` when it is built."""
-        self._model = model
+        self.model = model
         self._config = config
-        self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
         self._file = WeightsFile(config.base)
+        if isinstance(model, CausalLM):
+            model.tie_as_in(self._file.names)
+        self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
         self._shared_names = _first_uses(self._specs)
 
     def layers(self) -> list[LayerSpec]:
@@ -121,9 +130,9 @@ class PretrainedModel:
         The mean over the targets then has the penalty once.
         """
         if not self._config.adapter_rank:
-            return self._model.loss_sum(output, targets)
+            return self.model.loss_sum(output, targets)
         *parts, all_penalties = output
-        return self._model.loss_sum(_as_argument(parts), targets) + all_penalties.float().sum() * targets.numel()
+        return self.model.loss_sum(_as_argument(parts), targets) + all_penalties.float().sum() * targets.numel()
 
     def _build_with_weights(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
@@ -187,12 +196,12 @@ class WeightsFile:
         self._path = path
         try:
             with safe_open(path, "pt") as file:
-                self._names = frozenset(file.keys())
+                self.names = frozenset(file.keys())
         except (OSError, SafetensorError) as error:
             raise ConfigError("model.base", path, f"cannot be read: {error}") from error
 
     def read(self, name: str, shape: Sequence[int]) -> torch.Tensor:
-        if name not in self._names:
+        if name not in self.names:
             hint = "; export it with --state importance" if name.endswith(IMPORTANCE) else ""
             raise ConfigError("model.base", self._path, f"lacks {name}{hint}")
         with torch.device("cpu"), safe_open(self._path, "pt") as file:
@@ -207,15 +216,6 @@ def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
     first: dict[str, str] = {}
     shared = [(spec.name, name, key) for spec in specs for name, key in spec.ties.items()]
     return {(layer, name): first.setdefault(key, f"{layer}.{name}") for layer, name, key in shared}
-
-
-def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = frozenset()) -> None:
-    """Turn frozen parameters into buffers, so that the optimizer keeps no state for them."""
-    for part in module.modules():
-        for name, parameter in list(part.named_parameters(recurse=False)):
-            if not parameter.requires_grad and parameter not in excepted:
-                delattr(part, name)
-                part.register_buffer(name, parameter.detach())
 
 
 def _as_argument(parts: Sequence[Any]) -> Any:

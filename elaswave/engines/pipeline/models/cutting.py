@@ -4,6 +4,7 @@ Each layer is a copy of the whole model in which all other layers are replaced b
 what the model does around its blocks (masks, rotary positions, scaled logits, the routers' loss) remains its own code.
 """
 
+import contextlib
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.base.formatting import counted
+from elaswave.config import Parallelism
+from elaswave.engines.pipeline.models.corrections import CorrectedModel
 from elaswave.engines.pipeline.models.transformer import keep_attributes
 from elaswave.errors import ConfigError
 
@@ -57,23 +61,51 @@ class PartNames:
         return (self.token, *self.before_blocks) if layer == self.trunk and self.blocks else (layer,)
 
 
-def find_parts(model: Any, setting: str) -> PartNames:
-    """Return the names of the parts that a model can be cut into: embedding, blocks, norm and head.
+def find_cuts(model: Any, setting: str) -> list[PartNames]:
+    """Return the ways in which a model may be cut, the better one first; `comparison` tells whether they are right.
 
-    If the blocks can't be separated, the parts are the head and all the rest. If that fails too, a ConfigError names
-    `setting`.
+    One has embedding, blocks, norm and head, the other the head and all the rest. If neither suits the model, a
+    ConfigError names `setting`.
     """
-    try:
-        parts = _part_names_of(model)
-        _check_nothing_between_layers(model, parts)
-    except (*MODEL_ERRORS, InseparableBlocks):
-        try:
-            parts = _trunk_and_head(model)
-            _check_head(model, parts)
-        except (*MODEL_ERRORS, InseparableBlocks) as error:
-            why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
-            raise ConfigError(setting, type(model).__name__, why) from error
-    return parts
+    cuts = []
+    for name_parts, check in ((_part_names_of, _check_nothing_between_layers), (_trunk_and_head, _check_head)):
+        with contextlib.suppress(*MODEL_ERRORS, InseparableBlocks):
+            parts = name_parts(model)
+            check(model, parts)
+            cuts.append(parts)
+    if not cuts:
+        why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
+        raise ConfigError(setting, type(model).__name__, why)
+    return cuts
+
+
+def next_token_loss(output: torch.Tensor | tuple[torch.Tensor, torch.Tensor], targets: torch.Tensor) -> torch.Tensor:
+    """Return the loss that transformers computes for a micro-batch, times the number of its targets that count."""
+    logits, router_loss = output if isinstance(output, tuple) else (output, None)
+    total = functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
+    return total if router_loss is None else total + router_loss.mean() * (targets != IGNORED_LABEL).sum()
+
+
+class CutLM(CorrectedModel):
+    """A language model that is cut into the layers `parts`, which a script or a config has named."""
+
+    parts: PartNames
+    loss_sum = staticmethod(next_token_loss)
+
+    def check_stages(self, parallelism: Parallelism) -> str:
+        """Return a warning if some stage gets no block; raise ConfigError if inseparable blocks leave it no layer."""
+        chunks = parallelism.stages * parallelism.virtual_stages
+        if chunks <= max(1, len(self.parts.blocks)):
+            return ""
+        if self.parts.blocks:
+            return f"the model has {counted(len(self.parts.blocks), 'block')} for {chunks} stages; use fewer stages"
+        why = (
+            "the model's blocks cannot be separated, so one stage holds and computes them all; use one stage, or a "
+            "sharded model if it doesn't fit: docs/sharded.md"
+        )
+        if chunks > len(self.parts.layers):
+            raise ConfigError("parallelism.stages", parallelism.stages, why)
+        return why
 
 
 def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping[str, nn.Module] | None = None) -> Any:
@@ -98,13 +130,6 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
         keep_attributes(model.get_submodule(path), replacement)
     with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
         return copy.deepcopy(model, {id(model.get_submodule(path)): module for path, module in replacements.items()})
-
-
-def next_token_loss(output: torch.Tensor | tuple[torch.Tensor, torch.Tensor], targets: torch.Tensor) -> torch.Tensor:
-    """Return the loss that transformers computes for a micro-batch, times the number of its targets that count."""
-    logits, router_loss = output if isinstance(output, tuple) else (output, None)
-    total = functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
-    return total if router_loss is None else total + router_loss.mean() * (targets != IGNORED_LABEL).sum()
 
 
 class PassThrough(nn.Module):

@@ -34,6 +34,8 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
     else:
         why = "remove it: the checkpoint is not of a model of transformers that was trained on pipeline stages"
         raise ConfigError("--transformers", str(folder), why)
+    if saved is model:
+        _tie_head_as_trained(model, manifest)
     state = model.state_dict(keep_vars=True)
     if others := [name for name, shape in manifest.shapes.items() if name not in state or state[name].shape != shape]:
         raise ConfigError("--transformers", str(folder), f"{others[0]} does not fit the model of {source}")
@@ -50,6 +52,17 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
     else:
         tokenizer.save_pretrained(target)
     return manifest
+
+
+def _tie_head_as_trained(model: Any, manifest: Manifest) -> None:
+    """Give a head that the config ties its own weight if the checkpoint has one, and say so in the config."""
+    if not getattr(model.config, "tie_word_embeddings", False):
+        return
+    model.tie_weights()  # `from_pretrained` doesn't if the files have two matrices, but an earlier release did
+    head = model.get_output_embeddings()
+    if any(module is head and f"{name}.weight" in manifest.shapes for name, module in model.named_modules()):
+        head.weight = torch.nn.Parameter(head.weight.detach().clone())
+        model.config.tie_word_embeddings = False
 
 
 def _described_model(description: Mapping[str, Any]) -> tuple[Any, Any]:

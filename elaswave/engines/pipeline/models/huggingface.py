@@ -1,6 +1,7 @@
 """The causal language model of `transformers` that `model.path` names; a worker builds only its own layers."""
 
-from collections.abc import Collection, Mapping, Sequence
+import contextlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -10,20 +11,23 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
+from elaswave.base.log import log
 from elaswave.base.plugins import import_optional
 from elaswave.config import Model
 from elaswave.config.training import BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
-from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS, ModuleLayer, find_parts, next_token_loss, shell_of
+from elaswave.engines.pipeline.models.comparison import narrow_copy
+from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS, CutLM, ModuleLayer, PartNames, find_cuts, shell_of
 from elaswave.engines.pipeline.models.transformer import LayerSpec, use_keyed_dropouts
 from elaswave.errors import ConfigError
+from elaswave.launch.worker.arrival import starts_as_main
+from elaswave.state.checkpoint.manifests import Manifest
 
 READABLE_SUFFIXES = (".safetensors", ".bin")
 UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
 TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
 """Prefixes of files that transformers' Trainer leaves beside the weights."""
 MAX_NAMES = 3
-TIE_KEY = "token"
 REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
 
 
@@ -59,6 +63,14 @@ class StoredWeights:
             for key, value in self._values(tensors.keys()).items():
                 tensors[key].copy_(value)
 
+    def differ(self, name: str, other: str) -> bool:
+        """Return whether the files have both tensors, with different values. Call it before `fill`."""
+        stored = self._loaded if self._file_of is None else self._file_of
+        if name not in stored or other not in stored:
+            return False
+        values = self._loaded or self._values({name, other})
+        return not torch.equal(values[name], values[other])
+
     def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
         """Return the stored tensors for those of these names that the files have."""
         if self._file_of is not None:
@@ -73,28 +85,19 @@ class StoredWeights:
 
     def _load(self) -> None:
         """Load all values through transformers; raise ConfigError if some are missing, misshapen or unexpected."""
-        from transformers.utils import logging
-
         folder = self._files[0].parent
-        verbosity = logging.get_verbosity()
-        had_progress_bar = logging.is_progress_bar_enabled()
-        logging.set_verbosity_error()  # problems are reported once, below
-        logging.disable_progress_bar()
         try:
-            model, loading_info = type(self._model).from_pretrained(
-                folder,
-                config=self._model.config,
-                dtype=torch.float32,
-                local_files_only=True,
-                ignore_mismatched_sizes=True,  # reported below
-                output_loading_info=True,
-            )
+            with _silenced():  # problems are reported once, below
+                model, loading_info = type(self._model).from_pretrained(
+                    folder,
+                    config=self._model.config,
+                    dtype=torch.float32,
+                    local_files_only=True,
+                    ignore_mismatched_sizes=True,  # reported below
+                    output_loading_info=True,
+                )
         except Exception as error:  # transformers passes on whatever its readers raise
             raise ConfigError("model.path", str(folder), f"weights cannot be read: {error}") from error
-        finally:
-            logging.set_verbosity(verbosity)
-            if had_progress_bar:
-                logging.enable_progress_bar()
         for key, problem in (
             ("missing_keys", "the files have no values for"),
             ("mismatched_keys", "the files have other shapes for"),
@@ -105,6 +108,23 @@ class StoredWeights:
                 why = f"{problem} {', '.join(names[:MAX_NAMES])}{more}; {REMEDY}"
                 raise ConfigError("model.path", str(folder), why)
         self._loaded = dict(model.state_dict())
+
+
+@contextlib.contextmanager
+def _silenced() -> Iterator[None]:
+    """Turn the warnings and progress bars of transformers off in this context."""
+    from transformers.utils import logging
+
+    verbosity = logging.get_verbosity()
+    had_progress_bar = logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
+        if had_progress_bar:
+            logging.enable_progress_bar()
 
 
 def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | None:
@@ -151,7 +171,7 @@ def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
     return CausalLM(model_config, weight_files_of(config) if has_weights else ())
 
 
-class CausalLM:
+class CausalLM(CutLM):
     """The layers of a model that transformers' `AutoModelForCausalLM` makes.
 
     Its parameters have the same names, so that transformers can load what is exported.
@@ -176,36 +196,90 @@ class CausalLM:
         without_values = import_module("transformers.initialization").no_init_weights
         with without_values():  # memory pages that are never written take no space
             self._cpu_model = make().train()
-        self._part_names = find_parts(self._cpu_model, "model.path")
+        self._cpu_model.tie_weights()
+        self._cuts = find_cuts(self._cpu_model, "model.path")
+        self.parts = self._compared_cut()
         self._weights = StoredWeights(self._meta_model, weights)
+        # Like transformers, don't tie weights for which the files have different values.
+        self._untied = {name for name, first in self._repeated_uses().items() if self._weights.differ(name, first)}
 
     def layers(self) -> list[LayerSpec]:
         """Return the layers, which turn (batch, sequence) int64 tokens into logits (batch, sequence, vocabulary)."""
-        part_names = self._part_names
-        model = self._meta_model
-        tied = model.get_submodule(part_names.head).weight is model.get_submodule(part_names.token).weight
-        token = f"{part_names.token.removeprefix(part_names.trunk + '.')}.weight"
-        trunk_ties, head_ties = ({token: TIE_KEY}, {"weight": TIE_KEY}) if tied else ({}, {})
-        middle = (*part_names.blocks, *part_names.after_blocks)
-        return [
-            LayerSpec(partial(self._build, part_names.trunk, 0), ties=trunk_ties, name=part_names.trunk),
-            *(LayerSpec(partial(self._build, name, number), name=name) for number, name in enumerate(middle, 1)),
-            LayerSpec(partial(self._build, part_names.head, 0), ties=head_ties, name=part_names.head),
-        ]
+        keys = {name: first for name, first in self._repeated_uses().items() if name not in self._untied}
+        keys |= {first: first for first in keys.values()}
+        specs = []
+        for number, layer in enumerate(self.parts.layers):
+            ties = {name.removeprefix(f"{layer}."): keys[name] for name in self._parameters_of(layer) if name in keys}
+            build = partial(self._build, layer, 0 if layer == self.parts.head else number)
+            specs.append(LayerSpec(build, ties=ties, name=layer))
+        return specs
 
-    loss_sum = staticmethod(next_token_loss)
+    def tie_as_in(self, names: Collection[str]) -> None:
+        """Untie exactly those weights that a trained model has under `names`, which has a tied one at its first use."""
+        self._untied = {name for name in self._repeated_uses() if name in names}
+
+    def resume_from(self, manifest: Manifest) -> Iterator[str]:
+        if self.parts != self._cuts[0]:
+            if (
+                manifest.shapes.keys()
+                - dict(self._meta_model.named_parameters()).keys()
+                - {f"{self.parts.head}.weight"}
+            ):
+                self.parts = self._cuts[0]  # each of its blocks has trained a copy of the weights that they share
+                yield "its layers still compute other values than the whole model, so start it anew"
+            elif not manifest.release:
+                yield "its layers computed other values than the whole model"
+        untied_in_files = self._untied
+        self.tie_as_in(manifest.shapes)
+        if tied := untied_in_files - self._untied:
+            yield f"{min(tied)} stays tied, although the model's files have other values for it"
+
+    def _parameters_of(self, layer: str) -> dict[str, nn.Parameter]:
+        """Return the parameters of a layer, without values, by their names in the whole model."""
+        modules = {path: self._meta_model.get_submodule(path) for path in self.parts.modules_of(layer)}
+        return {name: value for path, module in modules.items() for name, value in module.named_parameters(path)}
+
+    def _repeated_uses(self) -> dict[str, str]:
+        """Return the names of weights that the config ties to one of an earlier layer, with the name of that one."""
+        first_names: dict[nn.Parameter, str] = {}
+        uses = [use for layer in self.parts.layers for use in self._parameters_of(layer).items()]
+        return {name: first for name, parameter in uses if (first := first_names.setdefault(parameter, name)) != name}
+
+    def _compared_cut(self) -> PartNames:
+        """Return the best cut with which a narrow copy of the model computes what it does whole."""
+        with _silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
+            torch.default_generator.manual_seed(0)  # all workers must come to the same cut
+            compared = narrow_copy(self._meta_model)
+            if compared is None:
+                why = "was not compared with its layers, as no small copy of it runs; a script's job.pipeline does that"
+                _warn(self._meta_model, why)
+                return self._cuts[0]
+            narrow, probe = compared
+            parts, has_its_loss = probe.first_right_cut(self._cuts, partial(_layer_of, narrow), "model.path")
+        if not has_its_loss:
+            _warn(narrow, "has another loss than the cross entropy of the next token, which a config trains")
+        return parts
 
     def _build(self, name: str, number: int) -> ModuleLayer:
         """Build the layer `name` with its initial weights, unless on the meta device; `number` keys its dropouts."""
         has_values = torch.get_default_device().type != "meta"
-        shell = shell_of(self._cpu_model if has_values else self._meta_model, self._part_names, name)
+        shell = shell_of(self._cpu_model if has_values else self._meta_model, self.parts, name)
         if has_values:
             shell.initialize_weights()
         use_keyed_dropouts(shell.get_submodule(name), number)
-        part = ModuleLayer(shell, name, self._part_names)
+        part = ModuleLayer(shell, name, self.parts)
         if has_values:
             self._weights.fill(part, name)
         return part
+
+
+def _layer_of(model: nn.Module, parts: PartNames, name: str) -> ModuleLayer:
+    return ModuleLayer(shell_of(model, parts, name), name, parts)
+
+
+def _warn(model: nn.Module, text: str) -> None:
+    if starts_as_main():
+        log.warning(f"{type(model).__name__} {text}")
 
 
 def import_transformers() -> Any:

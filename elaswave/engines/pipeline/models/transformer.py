@@ -1,7 +1,7 @@
 """The layers of transformers: embedding, pre-norm blocks, head. After GPT-2."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, Self
@@ -74,6 +74,20 @@ def keep_attributes(module: nn.Module, replacement: nn.Module) -> None:
     for name, value in vars(module).items():
         if not (callable(value) or isinstance(value, torch.Tensor) or name.startswith("_")):
             vars(replacement).setdefault(name, value)
+
+
+FROZEN = "_elaswave_frozen"
+"""Name of a module's attribute with the names of its buffers that were parameters."""
+
+
+def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = frozenset()) -> None:
+    """Turn frozen parameters into buffers, so that the optimizer keeps no state for them."""
+    for part in module.modules():
+        for name, parameter in list(part.named_parameters(recurse=False)):
+            if not parameter.requires_grad and parameter not in excepted:
+                delattr(part, name)
+                part.register_buffer(name, parameter.detach())
+                vars(part).setdefault(FROZEN, set()).add(name)
 
 
 def set_streams(model: nn.Module, streams: MaskSource | None) -> None:

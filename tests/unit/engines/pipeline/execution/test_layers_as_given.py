@@ -7,6 +7,7 @@ from torch import nn
 
 from elaswave import LayerSpec
 from elaswave.engines.pipeline.execution import buffers, modes
+from elaswave.engines.pipeline.models.transformer import frozen_to_buffers
 from elaswave.errors import ConfigError
 
 FREQUENCIES = 10_000 ** -(torch.arange(WIDTH) / WIDTH)
@@ -67,7 +68,7 @@ def test_a_table_that_would_make_the_output_float32_is_cast():
 
 def test_frozen_weights_are_cast_like_trained_ones(warnings):
     layer = Calls(lambda linear, x: (x.float() @ linear.weight.float()).to(x.dtype)).requires_grad_(False)
-    buffers.frozen_to_buffers(layer)
+    frozen_to_buffers(layer)
     stage = first_stage([layer, nn.Linear(WIDTH, WIDTH)], dtype=torch.bfloat16)
     assert {buffer.dtype for buffer in buffers_of(stage).values()} == {torch.bfloat16}
     assert not warnings

@@ -9,7 +9,7 @@ from torch import nn
 
 from elaswave.config import Model
 from elaswave.engines.pipeline.models.build import adapt, build_model
-from elaswave.engines.pipeline.models.cutting import find_parts, shell_of
+from elaswave.engines.pipeline.models.cutting import find_cuts, shell_of
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, use_keyed_dropouts
 from elaswave.engines.pipeline.pretrained import LoadedLM
 from elaswave.lab.bench.workloads.workload import WholeModel
@@ -55,7 +55,7 @@ def test_it_computes_the_stock_logits_and_trains_alike_wherever_it_is_cut(kind, 
 
 def test_placeholders_have_the_attributes_of_what_they_replace():
     model = make_model("gpt2")
-    trunk = shell_of(model, find_parts(model, "model"), "lm_head").transformer
+    trunk = shell_of(model, find_cuts(model, "model")[0], "lm_head").transformer
     assert (trunk.drop.p, trunk.wte.num_embeddings, trunk.wpe.embedding_dim, trunk.ln_f.eps) == (0.1, 256, 32, 1e-5)
     assert not [*trunk.parameters()]
 

@@ -1,0 +1,125 @@
+"""Compares a model of `transformers` that is cut into layers with the whole model, on a few tokens.
+
+A script's model is compared itself. A config's may not fit into a worker's memory, so a narrow copy stands in for it:
+the same blocks and options, with few heads, experts and tokens, and with random weights.
+"""
+
+import contextlib
+import math
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from elaswave.engines.pipeline.models.cutting import (
+    IGNORED_LABEL,
+    MODEL_ERRORS,
+    PartNames,
+    next_token_loss,
+    set_training,
+)
+from elaswave.errors import ConfigError
+
+OTHER_VALUES = "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
+PROBE_TOKENS = 8
+is_close = partial(torch.allclose, rtol=1e-4, atol=1e-4)
+
+
+def shifted(labels: torch.Tensor) -> torch.Tensor:
+    """Return the targets for some labels: the target of each position is the label of the next one."""
+    return functional.pad(labels[:, 1:], (0, 1), value=IGNORED_LABEL)
+
+
+class Probe:
+    """A few tokens, and what the whole model computes for them in evaluation mode, in which it is left."""
+
+    @torch.no_grad()
+    def __init__(self, model: Any, *, has_mask: bool) -> None:
+        """Run the whole model, which may raise its own errors. With `has_mask`, a token is masked as by padding."""
+        tokens = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
+        self._inputs = {"input_ids": tokens} | ({"attention_mask": (tokens.cumsum(1) > 0).long()} if has_mask else {})
+        self._name = type(model).__name__
+        set_training(model, False)
+        self.expected = model(**self._inputs, labels=tokens, use_cache=False)
+
+    @torch.no_grad()
+    def first_right_cut(
+        self, cuts: Sequence[PartNames], make_layer: Callable[[PartNames, str], nn.Module], setting: str
+    ) -> tuple[PartNames, bool]:
+        """Return the first cut whose layers compute the model's logits, and whether they also give its loss.
+
+        If there is none, a ConfigError names `setting`.
+        """
+        targets = shifted(self._inputs["input_ids"])
+        for parts in cuts:
+            output: Any = self._inputs
+            try:
+                for name in parts.layers:
+                    output = make_layer(parts, name).eval()(output)
+                if is_close(output[0] if isinstance(output, tuple) else output, self.expected.logits):
+                    loss = next_token_loss(output, targets) / (targets != IGNORED_LABEL).sum()
+                    return parts, is_close(loss, self.expected.loss)
+            except MODEL_ERRORS:
+                continue
+        raise ConfigError(setting, self._name, OTHER_VALUES)
+
+
+# Configs have no common names for their sizes. A name that these patterns miss or mistake can't change a verdict: the
+# copy is then too large or doesn't run, and the user is told that nothing was compared.
+LIMITS = {
+    r".*vocab(_size.*)?": 64,
+    r".*token_id|pad_index": 63,
+    r".*(intermediate|ffn|feed_forward|chunk|state)_(hidden_)?(size|dim)(_mlp)?|[nd]_inner|dff|dim_ff": 16,
+    r".*_rank|mamba_d_state|hidden_size_per_layer_input": 16,
+    r"(n_routed|num_local|num|moe_num)_experts|zero_expert_num": 16,
+    r"num_experts_per_tok(en)?|moe_topk": 2,
+}
+"""The largest values of independent sizes in the copy, by name."""
+WIDTHS = (
+    r".*_heads|n_head|(attention_)?hidden_size|d_model|n_embd|emb(edding)?_dim|lru_width|mamba_d_ssm|num_query_groups"
+)
+"""Sizes that are divided by one factor, so that heads keep their size, on which other options may depend."""
+HEAD_SIZE = 32  # for a model without heads
+PARAMETERS_MAX = 100_000_000
+NOISE = 0.1
+
+
+def narrow_copy(model: Any) -> tuple[Any, Probe] | None:
+    """Return the narrowest copy of a model's architecture that runs, with its probe; None if there is no small one.
+
+    Its weights are drawn from torch's global generator.
+    """
+    text = model.config.get_text_config()
+    heads = text.to_dict().get(text.attribute_map.get("num_attention_heads", "num_attention_heads"))
+    width = model.get_output_embeddings().weight.shape[1]
+    common = math.gcd(width, heads if isinstance(heads, int) else max(1, width // HEAD_SIZE))
+    for factor in (number for number in range(common, 0, -1) if common % number == 0):
+        with contextlib.suppress(Exception):  # configs raise errors of their own when sizes don't fit together
+            config = type(model.config).from_dict(_narrowed("", model.config.to_dict(), factor))
+            with torch.device("meta"):
+                if type(model)(config).num_parameters() > PARAMETERS_MAX:
+                    return None
+            narrow = type(model)(config).float()
+            for parameter in narrow.parameters():  # a weight that begins at zero would hide a path through the model
+                parameter.detach().add_(torch.rand_like(parameter) - 0.5, alpha=NOISE)
+            probe = Probe(narrow, has_mask=False)
+            if probe.expected.logits.isfinite().all():
+                return narrow, probe
+    return None
+
+
+def _narrowed(name: str, value: Any, factor: int) -> Any:
+    """Return a config's entry, which may have entries itself, for a model that is narrower by `factor`."""
+    if isinstance(value, dict):
+        return {key: _narrowed(str(key), entry, factor) for key, entry in value.items()}
+    if isinstance(value, list):
+        return [_narrowed(name, entry, factor) for entry in value]
+    if type(value) is not int or value < 1:
+        return value
+    if re.fullmatch(WIDTHS, name):
+        return max(1, value // factor)
+    return min([value, *(limit for pattern, limit in LIMITS.items() if re.fullmatch(pattern, name))])

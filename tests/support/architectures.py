@@ -1,0 +1,105 @@
+"""Tries a causal model of transformers in a pipeline, from a script and from a config, against the stock model."""
+
+import copy
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
+from elaswave.engines.pipeline.models.cutting import CutLM, next_token_loss
+from elaswave.engines.pipeline.models.huggingface import CausalLM, find_weight_files
+from elaswave.engines.pipeline.pretrained import LoadedLM
+from elaswave.errors import ConfigError
+from elaswave.lab.bench.workloads.workload import WholeModel
+
+BLOCKS, ONE_LAYER, REFUSED, UNTRIED = "blocks", "one layer", "refused", "untried"
+TOKENS = torch.randint(3, 30, (2, 11), generator=torch.Generator().manual_seed(4))
+DEPTH = 6  # most models that alternate between kinds of blocks have had each by then
+EXPERTS = {"n_routed_experts": 8, "n_shared_experts": 1, "num_experts_per_tok": 2}
+SETTINGS: dict[str, dict[str, Any]] = {
+    "dbrx": {"attn_config": {"rope_theta": 1e4, "clip_qkv": 8.0}},
+    "deepseek_v2": EXPERTS,
+    "dots1": EXPERTS,
+    "gemma3n_text": {"num_hidden_layers": 10, "num_kv_shared_layers": 5},
+    "gemma4_text": {"num_hidden_layers": 12, "num_kv_shared_layers": 6, "hidden_size_per_layer_input": 0},
+    **{
+        kind: {"embedding_multiplier": 12.0}
+        for kind in ("granite", "granitemoe", "granitemoehybrid", "granitemoeshared")
+    },
+    "hunyuan_v1_dense": {"head_dim": 128},
+    "hunyuan_v1_moe": {"head_dim": 128},
+    "lfm2_moe": {"num_hidden_layers": 4, "layer_types": ["conv", "full_attention"] * 2},
+    "ministral": {"head_dim": 128},
+    "nemotron": {"num_key_value_heads": 8},
+    "reformer": {"is_decoder": True},
+    "xmod": {"default_language": "en_XX"},
+    "zamba2": {"num_hidden_layers": 4, "layers_block_type": ["mamba", "hybrid"] * 2},
+}
+"""Options beside the defaults, without which a model can't be made, or with which it is usually published."""
+
+
+def all_kinds() -> list[str]:
+    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+    return list(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
+
+
+def small_model(kind: str, **settings: Any) -> Any:
+    """A narrow model with the default options of its kind; None if they give none that runs."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    try:
+        with torch.device("meta"):
+            model = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **settings | SETTINGS.get(kind, {})))
+    except Exception:  # configs raise errors of their own
+        return None
+    torch.manual_seed(0)
+    compared = narrow_copy(model)
+    return compared and compared[0]
+
+
+def verdicts_of(kind: str, parent: Path) -> tuple[str, str]:
+    """How a script's model and a config's are cut. Asserts that the layers have the stock logits and gradients."""
+    stock = small_model(kind, num_hidden_layers=DEPTH) or small_model(kind)
+    if stock is None:
+        return UNTRIED, UNTRIED
+    with tempfile.TemporaryDirectory(dir=parent) as folder:
+        stock.save_pretrained(folder)
+        frozen = {name for name, parameter in stock.named_parameters() if not parameter.requires_grad}
+        stock = type(stock).from_pretrained(folder)
+        for name, parameter in stock.named_parameters():
+            parameter.requires_grad_(name not in frozen)  # which loading forgets
+        of_script = copy.deepcopy(stock)
+        return (
+            _verdict(lambda: LoadedLM(of_script, checks_loss=True), stock),
+            _verdict(lambda: CausalLM(stock.config, find_weight_files(Path(folder))), stock),
+        )
+
+
+def _verdict(cut: Callable[[], CutLM], stock: Any) -> str:
+    try:
+        model = cut()
+        layers = Layers(model, seed=0)
+    except ConfigError:
+        return REFUSED
+    whole = WholeModel(layers).eval()
+    output = whole(TOKENS)
+    logits = output[0] if isinstance(output, tuple) else output
+    expected = stock(TOKENS, use_cache=False).logits
+    torch.testing.assert_close(logits, expected, rtol=1e-4, atol=1e-4)
+    stock.zero_grad()
+    for scores in (logits, expected):
+        next_token_loss(scores, shifted(TOKENS)).backward()
+    weights = layers.parameter_table.parameters
+    trained = {name for name, parameter in stock.named_parameters() if parameter.requires_grad}
+    weights = [weight for weight in weights if weight.is_trained]
+    assert {weight.name for weight in weights} == trained, {weight.name for weight in weights} ^ trained
+    for weight in weights:
+        number, name = weight.uses[0]
+        gradients = whole.stack[number].get_parameter(name).grad, stock.get_parameter(weight.name).grad
+        torch.testing.assert_close(*gradients, rtol=1e-3, atol=1e-3, msg=weight.name)
+    return BLOCKS if model.parts.blocks else ONE_LAYER
