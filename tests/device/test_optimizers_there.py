@@ -40,7 +40,7 @@ def test_steps(name: str):
     for number in range(6):
         gradient = torch.randn(there.num_elements, generator=random)
         for one, given in ((there, gradient.to(DEVICE)), (here, gradient.clone())):
-            one.step(given, 0.7)
+            one.step(given, 0.7, skipped=[(0, 300)] if number in (0, 2) else [])  # a weight that lags from then on
             if number != 3:  # that step is taken back, and done with the next gradient
                 one.commit()
     assert pretend.counts().waits - before.waits <= 1 + 6  # for the first version and each gradient, of this test
