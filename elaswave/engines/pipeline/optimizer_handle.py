@@ -1,7 +1,8 @@
 """The optimizer that a script with pipeline parallelism holds, and how its update rule follows from the script's."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -20,6 +21,7 @@ from elaswave.engines.pipeline.build import (
 )
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import ModelHandle
+from elaswave.engines.pipeline.script_optimizer import FixedOptions, ScriptOptimizer
 from elaswave.errors import ConfigError
 from elaswave.state.zero import schema
 from elaswave.state.zero.schema import (
@@ -59,7 +61,13 @@ class OptimizerHandle:
         schedule: Schedule | None = None,
     ) -> None:
         """Derive the update rule from an optimizer and its schedule; `Job.shard` describes the arguments."""
+        if engine.optimizer is not None and engine.optimizer.model is model:
+            why = "a pipeline has one optimizer; give it a parameter group for each set of options"
+            raise ConfigError("job.shard", "a second call", why)
         self._engine = engine
+        self.model = model
+        model.stand_ins.given_optimizer = make
+        self._of_script: ScriptOptimizer | None = None
         table = model.stage.layers.parameter_table
         config = engine.member.config
         is_of_config = isinstance(make, ConfiguredOptimizer)
@@ -72,6 +80,7 @@ class OptimizerHandle:
             if groups is not None:
                 raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
             chosen_groups = groups_of_optimizer(make, model)
+            self._of_script = ScriptOptimizer(make, schedule if is_scheduler(schedule) else None)
             schedule = _schedule_given(make, chosen_groups, schedule)
             make = maker_of(make)
         elif groups is not None:
@@ -153,6 +162,19 @@ class OptimizerHandle:
         """Return the learning rate of the first parameter group in this step."""
         return self.rates(step)[0]
 
+    @property
+    def param_groups(self) -> list[Mapping[str, Any]]:
+        """The options of each parameter group in the next step, such as `lr`. Only a schedule can change them."""
+        return [FixedOptions(options) for options in self.rule.options(self._open_step)]
+
+    @property
+    def _open_step(self) -> int:
+        member = self._engine.member
+        return min(member.step + 1, member.config.training.steps)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Do nothing, for scripts that call this method: every step begins without gradients."""
+
     def step(self) -> None:
         """Reduce the gradients, update the weights, and commit the step, on all workers or on none.
 
@@ -161,7 +183,11 @@ class OptimizerHandle:
         Raises:
             PeerLost: a worker has failed before the commit. `with attempt:` catches it, and recovers.
             Damaged: state is corrupted. `with attempt:` restores it from a snapshot.
+            ConfigError: the script has replaced a gradient, or has changed an option of its own optimizer.
         """
+        self.model.stand_ins.check_and_withdraw()
+        if self._of_script is not None:
+            self._of_script.check_options(self.rule.options(self._open_step))
         finish_step(self._engine.member)
 
 

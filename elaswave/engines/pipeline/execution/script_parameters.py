@@ -49,6 +49,9 @@ class ScriptParameters:
     def __contains__(self, parameter: nn.Parameter) -> bool:
         return id(parameter) in self._parameters
 
+    def parameters(self) -> list[nn.Parameter]:
+        return [parameter for parameter, _ in self._parameters.values()]
+
     def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
         """Let the script's parameters share memory with the weights that this worker computes with; others get NaN.
 

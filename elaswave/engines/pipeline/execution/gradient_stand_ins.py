@@ -1,0 +1,128 @@
+"""What a script finds in `.grad` between `forward_backward` and the optimizer's step.
+
+The gradient is then spread over the workers' sums, so no parameter can show it. With `None` in its place,
+`clip_grad_norm_` and the like would do nothing without a word. So each parameter has a stand-in without memory.
+Changing it raises an error. Reading it gives zeros and a warning, so that a script that only logs gradients trains on.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Self
+
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.errors import ConfigError
+
+ZEROING = (torch.ops.aten.zero_, torch.ops.aten._foreach_zero_)
+SCALING = (torch.ops.aten.mul_, torch.ops.aten._foreach_mul_)
+CHANGED = (
+    "the script changes gradients, as clip_grad_norm_ does, but they are only summed in the optimizer's step; to clip "
+    "them, set training.clip_norm; for other changes, use the parameter's register_hook"
+)
+OTHER_OPTIMIZER = (
+    "stepping it has no effect on a pipeline; give job.shard one optimizer, with a parameter group for each set of "
+    "options, and call step() of the handle that it returns"
+)
+
+
+class StandIn(torch.Tensor):
+    """A tensor without memory, whose operations go to its `owner`."""
+
+    owner: "GradientStandIns"
+
+    def __new__(cls, like: torch.Tensor, owner: "GradientStandIns") -> Self:
+        stand_in: Any = torch.Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=like.device)
+        stand_in.owner = owner
+        return stand_in
+
+    def __repr__(self, *, tensor_contents: object = None) -> str:
+        return f"StandIn(shape={tuple(self.shape)})"
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        owner = next(leaf.owner for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, cls))
+        if func._schema.is_mutable and any(isinstance(leaf, cls) for leaf in tree_leaves(args[0])):
+            owner.note_change(func.overloadpacket)
+            return args[0] if func._schema.returns else None
+        args, kwargs = tree_map_only(cls, _zeros_like, (args, kwargs or {}))
+        if func.is_view:  # a change may follow, as in `grad.data.clamp_()`
+            return tree_map_only(torch.Tensor, lambda view: cls(view, owner), func(*args, **kwargs))
+        owner.warn()
+        return func(*args, **kwargs)
+
+
+def _zeros_like(stand_in: torch.Tensor) -> torch.Tensor:
+    return torch.zeros((), dtype=stand_in.dtype, device=stand_in.device).expand(stand_in.shape)
+
+
+class GradientStandIns:
+    """Puts stand-ins into the `.grad` of the parameters that a script sees, and takes them out again."""
+
+    def __init__(self, clip_norm: Callable[[], float], tell: Callable[[str], None]) -> None:
+        """Begin without stand-ins. `clip_norm` returns the norm at which the job clips, and `tell` prints a warning."""
+        self._clip_norm = clip_norm
+        self._tell = tell
+        self._has_warned = False
+        self._by_kind: dict[tuple[object, ...], StandIn] = {}  # reused in every step
+        self._shown: dict[nn.Parameter, StandIn] = {}
+        self._hook: RemovableHandle | None = None
+        self.are_shown = False
+        self.given_optimizer: object = None  # the first argument of `job.shard`
+
+    def show(self, parameters: Iterable[nn.Parameter]) -> None:
+        """Give these parameters stand-ins, too, unless they are frozen."""
+        self.are_shown = True
+        for parameter in parameters:
+            if parameter.requires_grad and parameter not in self._shown:
+                kind = parameter.shape, parameter.dtype, parameter.device
+                if kind not in self._by_kind:
+                    self._by_kind[kind] = StandIn(parameter, self)
+                parameter.grad = self._shown[parameter] = self._by_kind[kind]
+        if self._shown and self._hook is None:
+            self._hook = register_optimizer_step_pre_hook(self._before_any_step)
+
+    def withdraw(self) -> None:
+        for parameter in self._shown:
+            parameter.grad = None
+        if self._hook is not None:
+            self._hook.remove()
+        self._shown = {}
+        self._hook = None
+        self.are_shown = False
+
+    def check_and_withdraw(self) -> None:
+        """Take the stand-ins out; raise ConfigError if the script has put a gradient in the place of one."""
+        if any(parameter.grad is not None and not isinstance(parameter.grad, StandIn) for parameter in self._shown):
+            raise ConfigError("model", "grad", CHANGED)
+        self.withdraw()
+
+    def note_change(self, operation: object) -> None:
+        """Raise ConfigError for an operation that changes a gradient, unless the job does the same in its place."""
+        if operation in SCALING and self._clip_norm():
+            self.warn()
+        elif operation not in ZEROING:
+            raise ConfigError("model", "grad", CHANGED)
+
+    def warn(self) -> None:
+        """Tell once that the script has used a stand-in."""
+        if not self._has_warned:
+            self._has_warned = True
+            self._tell(
+                "the script reads zeros in .grad, and clip_grad_norm_ has no effect, as gradients are only summed in "
+                f"the optimizer's step; the job clips by training.clip_norm = {self._clip_norm():g}, and each "
+                "step_committed event has the norm"
+            )
+
+    def _before_any_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Hide the stand-ins from an optimizer that the script steps itself, so that it leaves the weights alone.
+
+        Raises ConfigError unless the job steps copies of that optimizer.
+        """
+        for group in optimizer.param_groups:
+            for parameter in self._shown.keys() & group["params"]:
+                if optimizer is not self.given_optimizer:
+                    raise ConfigError("optimizer", type(optimizer).__name__, OTHER_OPTIMIZER)
+                parameter.grad = None
