@@ -7,6 +7,9 @@ The model is converted to float32 on the host. Its layers must reproduce its log
 `job.pipeline` raises an error. Blocks that can't be separated, as Bloom's, become one layer. Checkpoints contain the
 frozen weights.
 
+A model as `from_pretrained` leaves it, in `eval()`, trains with all its dropouts, also with adapters. After `train()`,
+parts on which the script calls `eval()` stay so. Blocks keep their `compile()` and their activation checkpointing.
+
 A sample is a dict with these keys; other keys raise an error:
 
 - `input_ids`, of any length. Micro-batches are padded on the right, unless `collate=` is a data collator.
@@ -21,11 +24,12 @@ micro-batches are weighted by their number of labels. The last layer then return
 
 import json
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate
 
@@ -46,7 +50,6 @@ from elaswave.engines.pipeline.models.cutting import (
 from elaswave.engines.pipeline.models.transformer import frozen_to_buffers
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.arrival import starts_as_main
-from elaswave.state.checkpoint.manifests import Manifest
 
 PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGNORED_LABEL}
 """The keys that a batch may have, each with the value that pads shorter samples."""
@@ -79,7 +82,7 @@ class LoadedLM(CutLM):
             )
         if (dtype := self._model.dtype) is not torch.float32 and starts_as_main():
             log.info(f"the model's weights were {dtype}; they are kept in float32, and computed in training.precision")
-        was_training = self._model.training
+        modes = {module: module.training for module in model.modules()}
         model.to("cpu", torch.float32).train()  # the layers keep the kernels of this mode
         cuts = find_cuts(self._model, "model")
         inside = set(self._model.parameters())
@@ -96,12 +99,13 @@ class LoadedLM(CutLM):
             cuts, lambda parts, name: self._cut(parts, name).module, "model"
         )
         self._layers = [self._cut(self.parts, name) for name in self.parts.layers]
-        model.train(was_training)
+        model.train(modes[self._model])
+        for module, mode in modes.items():
+            module.training = mode
+        for layer in self._layers:
+            layer.copy_modes()
         if checks_loss and not has_its_loss:
             raise model_error(model, OTHER_VALUES)
-
-    def resume_from(self, manifest: Manifest) -> Iterator[str]:
-        yield from ()
 
     def layers(self) -> list[ScriptLayer]:
         return self._layers
@@ -124,7 +128,21 @@ class LoadedLM(CutLM):
         copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
         layer = ModuleLayer(shell_of(self._model, parts, name, copies), name, parts)
         frozen_to_buffers(layer, excepted=biases_of(layer))
-        return ScriptLayer(layer, name, list(originals.values()))
+        original = self._model.get_submodule(name)
+        pairs = [(module, original.get_submodule(path)) for path, module in layer.named_modules()]
+        frame = [self._model, *map(self._model.get_submodule, (parts.trunk, *parts.blocks))]
+        return ScriptLayer(layer, name, list(originals.values()), partial(_copy_modes, pairs, frame))
+
+
+def _copy_modes(pairs: Sequence[tuple[nn.Module, nn.Module]], frame: Sequence[nn.Module]) -> None:
+    """Give each copy the mode of its original; `frame` has the model, its trunk and its blocks.
+
+    If these are all in `eval()`, as after loading, everything trains. Other modules don't tell, as those that were
+    added since, such as adapters, begin in training mode.
+    """
+    is_as_loaded = not any(module.training for module in frame)
+    for copied, original in pairs:
+        copied.training = is_as_loaded or original.training
 
 
 def token_collator(dataset: object, collate: Collate | None) -> Collate | None:

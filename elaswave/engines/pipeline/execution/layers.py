@@ -56,7 +56,7 @@ class Layers:
         script_layers = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ScriptLayer)}
         self.script_modules = ScriptModules(script_layers, self.names)
         skeletons = [self.skeleton(number) for number in range(self.num_layers)]
-        self.modes = Modes(dict(enumerate(skeletons)), self.script_modules.modules)
+        self.modes = Modes(dict(enumerate(skeletons)), script_layers)
         for number, skeleton in enumerate(skeletons):
             check_layer(model, self.names[number], skeleton, self.modes.in_eval(number))
         self._matrix_elements = tuple(

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from torch import nn
 
 from elaswave.base.log import warn_once, worker_log
+from elaswave.engines.pipeline.execution.module_copies import ScriptLayer
 
 CHANGED = (
     "the script has called train() or eval() on parts of the model during the training, which has no effect; "
@@ -25,9 +26,10 @@ class Modes:
         of_script: the layers that the script itself holds.
     """
 
-    def __init__(self, layers: Mapping[int, nn.Module], of_script: Mapping[int, nn.Module]) -> None:
-        self._of_script = of_script
-        self._watched = [module for layer in of_script.values() for module in layer.modules()]
+    def __init__(self, layers: Mapping[int, nn.Module], of_script: Mapping[int, ScriptLayer]) -> None:
+        self._script_layers = of_script.values()
+        self._of_script = {number: layer.module for number, layer in of_script.items()}
+        self._watched = [module for layer in self._of_script.values() for module in layer.modules()]
         self._followed: list[bool] | None = None
         self._in_eval: dict[int, set[str]] = {number: set() for number in layers}
         self._note(layers)
@@ -50,6 +52,8 @@ class Modes:
 
     def follow_script(self, copies: Mapping[int, nn.Module]) -> None:
         """Give the layers' `copies` the script's present modes in the first step; in later ones, warn of a change."""
+        for script_layer in self._script_layers:
+            script_layer.copy_modes()
         present = [module.training for module in self._watched]
         if self._followed is None:
             self._note(self._of_script)

@@ -19,6 +19,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.overrides import TorchFunctionMode
 
 from elaswave.base.tensor_blocks import ALIGNMENT
+from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.errors import ConfigError
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest_of_all
@@ -36,11 +37,15 @@ doesn't have it."""
 
 
 class ScriptLayer(NamedTuple):
-    """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`."""
+    """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`.
+
+    If `module` is a copy, `copy_modes` gives it the modes that the script has set by now.
+    """
 
     module: nn.Module
     name: str
     originals: Sequence[nn.Module]
+    copy_modes: Callable[[], None] = lambda: None
 
 
 def copy_of(
@@ -68,7 +73,7 @@ def copy_of(
         memo |= {id(value): value.detach() for _, value in derived_tensors(submodule)}
     copied = copy.deepcopy(module, memo)
     vars(copied).pop(ABSENT, None)
-    for submodule in module.modules():
+    for submodule in (*module.modules(), *(module.around if isinstance(module, ModuleLayer) else ())):
         _compile_alike(submodule, memo.get(id(submodule), submodule))
     for submodule in copied.modules():
         if submodule._is_full_backward_hook is None:  # so that a full backward hook works if one is registered later

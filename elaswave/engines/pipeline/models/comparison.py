@@ -26,6 +26,7 @@ from elaswave.errors import ConfigError
 
 OTHER_VALUES = "computes other values when it is cut into layers; train it whole, in a loop of your own: docs/loop.md"
 PROBE_TOKENS = 8
+EAGER = "force_eager"  # compiling blocks for the probe would take long, and for another device and mode
 is_close = partial(torch.allclose, rtol=1e-4, atol=1e-4)
 
 
@@ -44,7 +45,8 @@ class Probe:
         self._inputs = {"input_ids": tokens} | ({"attention_mask": (tokens.cumsum(1) > 0).long()} if has_mask else {})
         self._name = type(model).__name__
         set_training(model, False)
-        self.expected = model(**self._inputs, labels=tokens, use_cache=False)
+        with torch.compiler.set_stance(EAGER):
+            self.expected = model(**self._inputs, labels=tokens, use_cache=False)
 
     @torch.no_grad()
     def first_right_cut(
@@ -58,8 +60,9 @@ class Probe:
         for parts in cuts:
             output: Any = self._inputs
             try:
-                for name in parts.layers:
-                    output = make_layer(parts, name).eval()(output)
+                with torch.compiler.set_stance(EAGER):
+                    for name in parts.layers:
+                        output = make_layer(parts, name).eval()(output)
                 if is_close(output[0] if isinstance(output, tuple) else output, self.expected.logits):
                     loss = next_token_loss(output, targets) / (targets != IGNORED_LABEL).sum()
                     return parts, is_close(loss, self.expected.loss)

@@ -8,16 +8,19 @@ import contextlib
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils._pytree import tree_leaves
+from torch.utils.checkpoint import checkpoint
+from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
-from elaswave.engines.pipeline.models.corrections import CorrectedModel
 from elaswave.engines.pipeline.models.transformer import keep_attributes
 from elaswave.errors import ConfigError
 
@@ -86,7 +89,7 @@ def next_token_loss(output: torch.Tensor | tuple[torch.Tensor, torch.Tensor], ta
     return total if router_loss is None else total + router_loss.mean() * (targets != IGNORED_LABEL).sum()
 
 
-class CutLM(CorrectedModel):
+class CutLM:
     """A language model that is cut into the layers `parts`, which a script or a config has named."""
 
     parts: PartNames
@@ -128,8 +131,22 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
             replacements[other] = PassThrough()
     for path, replacement in replacements.items():
         keep_attributes(model.get_submodule(path), replacement)
+    memo: dict[int, Any] = {id(model.get_submodule(path)): module for path, module in replacements.items()}
+    # `enable_input_require_grads` keeps the handles of its hooks, which can't be copied without their module.
+    attributes = tree_leaves([vars(model), vars(model.base_model)])
+    memo |= {id(value): None for value in attributes if isinstance(value, RemovableHandle)}
     with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
-        return copy.deepcopy(model, {id(model.get_submodule(path)): module for path, module in replacements.items()})
+        shell = copy.deepcopy(model, memo)
+    _avoid_reentrant_checkpoints(shell)
+    return shell
+
+
+def _avoid_reentrant_checkpoints(model: nn.Module) -> None:
+    """Let a model's activation checkpointing give the same gradients without a backward pass of its own."""
+    for module in model.modules():
+        for name, value in vars(module).items():
+            if isinstance(value, partial) and (value.func is checkpoint or "use_reentrant" in value.keywords):
+                vars(module)[name] = partial(value, use_reentrant=False)
 
 
 class PassThrough(nn.Module):
@@ -171,7 +188,11 @@ class Activations(NamedTuple):
 
 
 class ModuleLayer(nn.Module):
-    """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
+    """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model.
+
+    Attributes:
+        around: that module itself, and the model around it. They compute in this layer's mode.
+    """
 
     def __init__(self, shell: Any, name: str, parts: PartNames) -> None:
         """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
@@ -188,11 +209,8 @@ class ModuleLayer(nn.Module):
         self._buffers = owner._buffers
         self._non_persistent_buffers_set = owner._non_persistent_buffers_set
         self._modules = owner._modules
-
-    def train(self, mode: bool = True) -> Self:
-        """Set the mode of this layer and of the model around it, which may have dropouts of its own."""
-        set_training(self._shell[0], mode)
-        return super().train(mode)
+        inside = set(self.modules())
+        self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
 
     def forward(self, x: Any) -> Any:
         """Compute this layer inside the cut-down model, and return its activations for the next layer.
@@ -200,6 +218,8 @@ class ModuleLayer(nn.Module):
         The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions. The last one
         gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
         """
+        for module in self.around:
+            module.training = self.training
         if self._is_trunk:
             inputs = x if isinstance(x, Mapping) else {"input_ids": x}
             passed_on = {name: value for name, value in inputs.items() if name != "input_ids"}

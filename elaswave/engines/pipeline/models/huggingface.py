@@ -17,6 +17,7 @@ from elaswave.config import Model
 from elaswave.config.training import BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.comparison import narrow_copy
+from elaswave.engines.pipeline.models.corrections import CorrectedModel
 from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS, CutLM, ModuleLayer, PartNames, find_cuts, shell_of
 from elaswave.engines.pipeline.models.transformer import LayerSpec, use_keyed_dropouts
 from elaswave.errors import ConfigError
@@ -171,7 +172,7 @@ def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
     return CausalLM(model_config, weight_files_of(config) if has_weights else ())
 
 
-class CausalLM(CutLM):
+class CausalLM(CutLM, CorrectedModel):
     """The layers of a model that transformers' `AutoModelForCausalLM` makes.
 
     Its parameters have the same names, so that transformers can load what is exported.
