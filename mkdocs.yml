@@ -41,6 +41,7 @@ nav:
   - Start:
       - quickstart.md
       - pipeline.md
+      - data.md
       - faults.md
       - reports.md
       - recovery.md

@@ -3,7 +3,6 @@
 import os
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elaswave.base.log import log
@@ -40,16 +39,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, warn of doubtful settings, and train."""
     from elaswave.config import load_command
+    from elaswave.engines.pipeline.data.sources import warn_of_newer_files
     from elaswave.engines.pipeline.models.completion import complete, unused_tokenizer_warning
     from elaswave.launch.worker.foreign_launcher import BACKEND_OPTION, TORCHRUN_ID, refuse_separate_copies
     from elaswave.run.run_folder import current_run_folder
 
     refuse_separate_copies()
     config = complete(load_command(argv, "elaswave.train"), current_run_folder())
+    warn_of_newer_files(config, current_run_folder(), _tell_once)
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
 
-    _name_skipped(config)
     if os.environ.get("RANK", "0") == "0" and (warning := unused_tokenizer_warning(config)):
         log.warning(warning)
     if current_run_folder() is None and config.checkpoint.save_last and not config.checkpoint.every_steps:
@@ -66,14 +66,18 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.engines.pipeline.data.dataset import split_data
     from elaswave.engines.pipeline.models.build import build_model
     from elaswave.engines.pipeline.models.completion import complete
+    from elaswave.engines.pipeline.models.huggingface import check_document_masking
     from elaswave.handles import PipelineJob
     from elaswave.run.run_folder import current_run_folder
 
     config = complete(config, current_run_folder())
     with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job:
         job.member.checkpoints.keep_last_step()
-        dataset, held_out = split_data(config)
-        model = job.pipeline(build_model(config.model, config.training.seed), dataset)
+        dataset, held_out = split_data(config, _tell_once)
+        layers = build_model(config.model, config.training.seed)
+        if config.data.document_masking:
+            check_document_masking(config.model)
+        model = job.pipeline(layers, dataset)
         model.evaluate_on(held_out)
         model.hands_back = False  # the model isn't used after the loop
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
@@ -84,17 +88,12 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
         return job.loss
 
 
-def _name_skipped(config: "Config") -> None:
-    """Print once which files of a text folder are skipped, unless the launcher has done so."""
-    from elaswave.engines.pipeline.data import text_files
+def _tell_once(line: str) -> None:
+    """Print a line about the data on one worker, unless the launcher has done so."""
     from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
-    path = Path(config.data.path)
-    if config.data.source != "text" or not path.is_dir() or os.environ.get("RANK") != "0":
-        return
-    texts = text_files.find_texts(path)
-    if texts.skipped and os.environ.get(FOLLOWED_VARIABLE) != "1":
-        log.warning(f"data.path = {config.data.path!r}: {texts.summary(path)}")
+    if os.environ.get("RANK", "0") == "0" and os.environ.get(FOLLOWED_VARIABLE) != "1":
+        log.warning(line)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ _BYTE_ORDER_MARKS = (  # UTF-32 first, as its mark begins with that of UTF-16
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 _UTF16_PROBE_BYTES = 4096  # how many bytes at the start of a file without a byte order mark are checked for UTF-16
-_PIECE_BYTES = 1 << 20
 _DECLARATION = re.compile(rb"""(?:coding|charset)\s*[=:]\s*["']?([-\w.]+)""", re.IGNORECASE)
 """An encoding declaration in XML, HTML or source code."""
 _DECLARATION_WITHIN_BYTES = 1024  # HTML must declare its encoding within this many bytes
@@ -21,23 +20,6 @@ _DECLARATION_WITHIN_BYTES = 1024  # HTML must declare its encoding within this m
 def read_text(path: Path, encoding: str = "") -> str:
     """Return the text of a file, with `\\n` as line ends, independent of the locale."""
     return decode(path.read_bytes(), encoding).replace("\r\n", "\n").replace("\r", "\n")
-
-
-def is_plain_utf8(path: Path) -> bool:
-    """Return whether a file is UTF-8 without a byte order mark, which any program can read. It is read in pieces."""
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    with path.open("rb") as opened:
-        piece = opened.read(_PIECE_BYTES)
-        if detect(piece) != (0, "utf-8"):  # no byte order mark, and not UTF-16
-            return False
-        try:
-            while piece:
-                decoder.decode(piece)
-                piece = opened.read(_PIECE_BYTES)
-            decoder.decode(b"", final=True)
-        except UnicodeDecodeError:
-            return False
-    return True
 
 
 def decode(data: bytes, encoding: str = "") -> str:

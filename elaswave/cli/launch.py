@@ -12,6 +12,7 @@ from pathlib import Path
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.base.formatting import counted
+from elaswave.base.log import log
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
 from elaswave.cli.arguments import Parser, int_at_least
@@ -20,6 +21,7 @@ from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
+from elaswave.engines.pipeline.data.sources import warn_of_newer_files
 from elaswave.engines.pipeline.models.completion import complete
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
@@ -82,7 +84,14 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         from elaswave.engines.deepspeed.settings import overrides_of
 
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers, arguments.config, overrides), *overrides]
-    config = complete(load(arguments.config, overrides))
+    config = load(arguments.config, overrides)
+    has_explicit_folder = "folder" in config.run.model_fields_set
+    parent = Path(
+        config.run.folder if has_explicit_folder else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS
+    )
+    is_auto = config.checkpoint.resume == folders.AUTO  # then earlier runs may say how the data are to be read
+    run = run_folder.future_folder(parent, config.run.name) if is_auto else None
+    config = complete(config, run)
     preflight.check_config(config)
     overrides = [*overrides, *_resume_override(config)]
     if replay is not None:
@@ -90,13 +99,10 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     elif arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
+    warn_of_newer_files(config, run, log.warning)
     rehearse(config, say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None
-        has_explicit_folder = "folder" in config.run.model_fields_set
-        parent = Path(
-            config.run.folder if has_explicit_folder else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS
-        )
         folder = run_folder.create(parent, config.run.name, space_bytes=space_needed(config))
         if hosts is not None:
             hosts.router.keep(folder)

@@ -12,8 +12,9 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
-from elaswave.config.loading import data_sources
-from elaswave.engines.pipeline.data import text_files, tokens
+from elaswave.config.loading import trained_sources
+from elaswave.config.training import Source
+from elaswave.engines.pipeline.data import files, sources, text_files
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
@@ -61,41 +62,29 @@ def check_torch(command: Sequence[str]) -> None:
 def check_config(config: Config) -> None:
     """Raise ConfigError for what would make every worker fail: missing data or packages, a wrong device or model."""
     check_paths(config)
-    if config.data.tokenizer and not tokens.uses_model_tokenizer(config):
+    if config.data.tokenizer and not sources.uses_model_tokenizer(config):
         check_file("data.tokenizer", config.data.tokenizer)
-    for key, source, name in data_sources(config):
-        if source in FILE_SOURCES:
-            _check_source(config, key, source, name)
+    for source in (*trained_sources(config), *sources.held_out_sources(config)):
+        if source.kind in FILE_SOURCES:
+            _check_source(config, source)
     check_device(config)
     check_model(config)
     sinks.check_packages(config)
 
 
-def _check_source(config: Config, key: str, source: str, name: str) -> None:
-    """Raise ConfigError unless the path `name`, the value of the setting `key`, holds data that `source` can read.
-
-    Skipped files, and a file that is no text, only get a warning.
-    """
-    path = path_or_bundled(name)
-    if not path.exists():
-        raise ConfigError(key, name, "no such file or folder")
-    if not os.access(path, os.R_OK):
-        raise ConfigError(key, name, "cannot be read by this user")
-    if source == "tokens":
-        needed_bytes = 2 * (config.model.sequence_length + 1)
-        if path.is_dir() or path.stat().st_size < needed_bytes:
-            raise ConfigError(key, name, f"must be a file of at least {needed_bytes} bytes: one sample of uint16 ids")
-    elif source == "text" and path.is_file():
-        if not (text_files.is_text(path) or text_files.wrapper_format(path) or config.data.encoding):
-            print(f"{key} = {name!r}: is not a text file; the model trains on its raw bytes", file=sys.stderr)
-    elif source == "text" and path.is_dir():
-        search = text_files.find_texts(path)
-        if not search.texts:
-            raise ConfigError(key, name, "this folder holds no texts")
-        if search.skipped:
-            print(f"{key} = {name!r}: {search.summary(path)}", file=sys.stderr)
-    elif path.is_dir() and not any(child.is_file() for child in path.rglob("*")):
-        raise ConfigError(key, name, "this folder holds no files")
+def _check_source(config: Config, source: Source) -> None:
+    """Raise ConfigError unless a source's path leads to files that this user can read; warn of one that is no text."""
+    with sources.naming(source):
+        paths = files.files_of(source.kind, path_or_bundled(source.path), files.EVERY_SPLIT, files.ignore)
+    for path in paths:
+        if not os.access(path, os.R_OK):
+            why = "cannot be read by this user" if path.exists() else "no such file or folder"
+            raise ConfigError(source.key, str(path), why)
+    first = paths[0]
+    if source.kind == "text" and not (
+        text_files.is_text(first) or text_files.wrapper_format(first) or config.data.encoding
+    ):
+        print(f"{source.key} = {source.path!r}: is not a text file; the model trains on its raw bytes", file=sys.stderr)
 
 
 def check_device(config: Config) -> None:

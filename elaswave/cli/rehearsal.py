@@ -11,16 +11,19 @@ import sys
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 
+from elaswave.base.log import log
 from elaswave.base.plugins import import_named
-from elaswave.config import Config
-from elaswave.config.loading import data_sources
-from elaswave.engines.pipeline.data import tokens
+from elaswave.config import FILE_SOURCES, Config
+from elaswave.config.loading import names_user_code, trained_sources
+from elaswave.config.training import Source
+from elaswave.engines.pipeline.data import sources
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 
 QUIET_S = 3.0  # after this time, a message says what the command waits for
 USER_CODE_TIMEOUT_S = 120.0  # timeout for the user's own code; after it the job starts without the result
 EXIT_TIMEOUT_S = 5.0
+Trial = Callable[[Config], None]
 AS_IN_A_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
 
 
@@ -29,27 +32,37 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
 
     `say` prints a line.
     """
-    text_sources = [entry for entry in data_sources(config) if entry[1] in ("text", "tokens", "datasets")]
-    for key, source, path in text_sources:
+    for source in _file_sources(config):
         if not _is_slow(config, source):
-            tokens.check_tokens(config, key, source, path)
-    names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
-    names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
-    has_user_code = any(":" in name for name in names)  # the user's classes are named as module:Class
-    if has_user_code or config.optimizer.groups or any(_is_slow(config, source) for _, source, _ in text_sources):
-        _try_out_in_child(config, USER_CODE_TIMEOUT_S if has_user_code else None, say)
+            sources.open_source(config, source, log.warning)
+    if any(_is_slow(config, source) for source in _file_sources(config)):
+        _try_out_in_child(_tokenize, config, None, say)
+    if names_user_code(config) or config.optimizer.groups:
+        _try_out_in_child(try_out, config, USER_CODE_TIMEOUT_S, say)
 
 
-def _is_slow(config: Config, source: str) -> bool:
+def _file_sources(config: Config) -> list[Source]:
+    named = (*trained_sources(config), *sources.held_out_sources(config))
+    return [source for source in named if source.kind in FILE_SOURCES]
+
+
+def _is_slow(config: Config, source: Source) -> bool:
     """Return whether opening data of this source imports large packages, and may take long."""
-    return source == "datasets" or (source == "text" and bool(config.data.tokenizer))
+    return source.kind == "datasets" or (source.kind == "text" and bool(config.data.tokenizer))
 
 
-def _try_out_in_child(config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
-    """Run `try_out` in a new process, and raise its ConfigError. Give up silently after `patience_s`, if set."""
+def _tokenize(config: Config) -> None:
+    """Open the sources that may take long, as every worker will; the cache keeps their tokens for the workers."""
+    for source in _file_sources(config):
+        if _is_slow(config, source):
+            sources.open_source(config, source, log.warning)
+
+
+def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
+    """Run `trial` in a new process, and raise its ConfigError. Give up silently after `patience_s`, if set."""
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe(duplex=False)
-    process = context.Process(target=_child_main, args=(config, os.getcwd(), sender))
+    process = context.Process(target=_child_main, args=(trial, config, os.getcwd(), sender))
     process.start()
     sender.close()
     error = None
@@ -67,7 +80,7 @@ def _try_out_in_child(config: Config, patience_s: float | None, say: Callable[[s
         raise error
 
 
-def _child_main(config: Config, folder: str, answer: Connection) -> None:
+def _child_main(trial: Trial, config: Config, folder: str, answer: Connection) -> None:
     """Try the config's data and classes in the child process, and send its ConfigError, or None, through `answer`.
 
     `folder` is the user's working directory, from which their modules are imported.
@@ -78,7 +91,7 @@ def _child_main(config: Config, folder: str, answer: Connection) -> None:
     os.environ.update(AS_IN_A_WORKER | {"HF_DATASETS_DISABLE_PROGRESS_BARS": "1"})
     config_error = None
     try:
-        try_out(config)
+        trial(config)
     except ConfigError as error:
         config_error = error
     except Exception:  # the code may only work inside a job
@@ -112,11 +125,7 @@ def try_out(config: Config) -> None:
         build_model(config.model, config.training.seed)
     if config.optimizer.groups:
         _try_groups(config)
-    if any(":" in source for _, source, _ in data_sources(config)):
+    if any(":" in source.kind for source in trained_sources(config)):
         from elaswave.engines.pipeline.data.dataset import build_dataset
 
         build_dataset(config)
-        return
-    for key, source, path in data_sources(config):
-        if _is_slow(config, source):
-            tokens.check_tokens(config, key, source, path)

@@ -21,7 +21,7 @@ from elaswave.base.encoding import read_text
 from elaswave.base.spelling import closest_name, did_you_mean
 from elaswave.config.given import launcher_overrides, loaded, settings_among
 from elaswave.config.schema import Config
-from elaswave.config.training import FILE_SOURCES, SOURCES, Denormals
+from elaswave.config.training import FILE_SOURCES, SOURCES, Denormals, Source, tasks_of
 from elaswave.errors import ConfigError
 
 FORMER_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"training": {"denormals": Denormals.KEEP.value}}
@@ -121,23 +121,19 @@ def split_command(argv: Sequence[str], program: str) -> tuple[str, list[str]]:
 
 def check_paths(config: Config) -> None:
     """Raise ConfigError for a path that the data source would ignore; scripts may have a use of their own for it."""
-    for key, source, path in data_sources(config):
-        if path and source in SOURCES and source not in FILE_SOURCES:
-            source_key = f"{key.removesuffix('.path')}.source"
-            raise ConfigError(
-                key, path, f"{source_key} = {source!r} reads no files; for texts, add {source_key} = 'text'"
-            )
+    for key, kind_key, kind, path, *_ in trained_sources(config):
+        if path and kind in SOURCES and kind not in FILE_SOURCES:
+            raise ConfigError(key, path, f"{kind_key} = {kind!r} reads no files; for texts, add {kind_key} = 'text'")
 
 
-def data_sources(config: Config) -> list[tuple[str, str, str]]:
-    """Return the setting's key, the source and the path for the config's data, and for each later task."""
-    switches = ((f"data.switches.{number}.path", task) for number, task in enumerate(config.data.switches))
-    return [(key, task.source, task.path) for key, task in (("data.path", config.data), *switches)]
+def trained_sources(config: Config) -> list[Source]:
+    """Return the sources of all tasks."""
+    return [source for task in tasks_of(config.data).values() for source in task]
 
 
 def names_user_code(config: Config) -> bool:
     """Return whether a config names a class or function of the user's, as `package.module:name`."""
-    sources = [source for _, source, _ in data_sources(config)]
+    sources = [source.kind for source in trained_sources(config)]
     parts = [config.model.name, config.optimizer.name, config.optimizer.scheduler, *sources]
     return any(":" in name for name in (*parts, *config.run.loggers, *config.run.callbacks))
 

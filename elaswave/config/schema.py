@@ -106,6 +106,8 @@ class Config(Section):
         if self.data.switches and self.data.switches[-1].step > steps:
             remedy = f"begins after the last step; raise training.steps = {steps}"
             raise ConfigError("data.switches", self.data.switches[-1].step, remedy)
+        if self.data.document_masking and self.model.name != "transformers":
+            raise ConfigError("data.document_masking", True, "needs position_ids, as model.name = 'transformers' has")
         ends = self.optimizer.options.get("task_ends", ())
         if isinstance(ends, tuple) and any(end > steps for end in ends):
             remedy = f"a task would end after the last step; training.steps = {steps}"

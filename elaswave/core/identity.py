@@ -213,10 +213,11 @@ def config_identity(config: Config) -> dict[str, str]:
     """
     default = Config().model_dump(mode="json")
     values = config.model_dump(mode="json")
-    for part in (values["data"], *values["data"]["switches"]):
-        if part["source"] in FILE_SOURCES:
+    for task in (values["data"], *values["data"]["switches"]):
+        for part in [task] * (task["source"] in FILE_SOURCES) + task.get("blend", []):
             part["path"] = ""
     values["data"]["tokenizer"] = ""
+    values["data"]["held_out_path"] = os.path.basename(config.data.held_out_path)
     backend = resolve(
         config.elasticity.collectives, choose(config.training.device, 0)
     )  # members agree on when to use it

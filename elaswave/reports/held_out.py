@@ -17,8 +17,15 @@ def accuracy_text(result: HeldOut) -> str:
     return "-" if result.accuracy is None else f"{100 * result.accuracy:.1f} %"
 
 
+def perplexity_text(result: HeldOut) -> str:
+    if result.perplexity is None:
+        return "-"
+    return f"{result.perplexity:,.2f}" if result.perplexity < 1e9 else f"{result.perplexity:.2e}"
+
+
 def _scores(result: HeldOut) -> str:
-    return f"loss {loss_text(result)}" + ("" if result.accuracy is None else f", accuracy {accuracy_text(result)}")
+    scores = {"loss": loss_text(result), "perplexity": perplexity_text(result), "accuracy": accuracy_text(result)}
+    return ", ".join(f"{name} {text}" for name, text in scores.items() if text != "-")
 
 
 def _when(result: HeldOut) -> str:
@@ -47,7 +54,7 @@ def held_out_summary(series: Sequence[HeldOut]) -> str:
 
 
 def _badness(result: HeldOut) -> float:
-    """Return a sort key that puts the best evaluation first: by accuracy if there is one, or else by loss."""
-    if result.accuracy is not None:
+    """Return a sort key that puts the best evaluation first: by accuracy for a classifier, or else by loss."""
+    if result.accuracy is not None and result.perplexity is None:
         return -result.accuracy
     return float("inf") if result.loss is None else result.loss

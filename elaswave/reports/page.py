@@ -8,7 +8,7 @@ from elaswave.base.formatting import counted, duration, milliseconds, numbered, 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.reports import charts
 from elaswave.reports.comparison import Verdict
-from elaswave.reports.held_out import accuracy_text, by_set, held_out_summary, loss_text
+from elaswave.reports.held_out import accuracy_text, by_set, held_out_summary, loss_text, perplexity_text
 from elaswave.reports.history import config_toml, faults_toml
 from elaswave.reports.live_page import curve
 from elaswave.reports.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
@@ -176,11 +176,12 @@ def _held_out(report: RunReport) -> Markup:
         return Markup("")
     summaries = (el("li", held_out_summary(series)) for series in by_set(results).values())
     rows = [
-        [str(result.step), loss_text(result), accuracy_text(result), f"{result.samples:,}", result.name]
-        for result in results[-ROWS_MAX:]
+        [str(x.step), loss_text(x), perplexity_text(x), accuracy_text(x), f"{x.samples:,}", x.name]
+        for x in results[-ROWS_MAX:]
     ]
     title = "All evaluations" if len(results) <= ROWS_MAX else f"The last {ROWS_MAX} evaluations"
-    evaluations = collapsible(title, table(["after step", "loss", "accuracy", "samples", "set"], rows, left=(4,)))
+    header = ["after step", "loss", "perplexity", "accuracy", "samples", "set"]
+    evaluations = collapsible(title, table(header, rows, left=(5,)))
     return section("Held-out data", "These samples were never trained on.", el("ul", *summaries), evaluations)
 
 

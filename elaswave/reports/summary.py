@@ -376,7 +376,10 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "config": history.config,
         "goodput": history.run.goodput,
         "throughput": _throughput(report),
-        "held_out": [fields_of(result, "step", "name", "loss", "accuracy", "samples") for result in history.held_out],
+        "held_out": [
+            fields_of(result, "step", "name", "loss", "perplexity", "accuracy", "samples")
+            for result in history.held_out
+        ],
         **({"spot_trace": history.run.trace} if history.run.trace else {}),
         "steps": _steps(report),
         "samples_lost": report.ledger.samples_lost,

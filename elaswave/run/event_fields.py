@@ -627,6 +627,8 @@ class HeldOut(Event):
     """Mean loss over all targets; null if it is not finite."""
     accuracy: float | None = None
     """Share of the targets that got the highest score, from 0 to 1; absent unless the model scores classes."""
+    perplexity: float | None = None
+    """e to the power of the loss; absent unless the model is `gpt` or `transformers`."""
     samples: int
 
 

@@ -105,6 +105,11 @@ def _safe_name(name: str) -> str:
 # -- creating --------------------------------------------------------------------------------------------------
 
 
+def future_folder(parent: Path, name: str) -> Path:
+    """Return a path that stands for the folder of a job that has none yet: all runs in `parent` are earlier ones."""
+    return parent / f"99991231-235959-{_safe_name(name)}"
+
+
 def create(
     parent: Path, name: str, *, option: str = "run.folder", wall_s: float | None = None, space_bytes: int = SPACE_BYTES
 ) -> Path:

@@ -35,7 +35,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from elaswave.base.log import log
 from elaswave.base.plugins import Registry, import_named
 from elaswave.config import Config, Decay, Optimizer, Precision, Rates, Training
-from elaswave.engines.pipeline.data.dataset import Dataset, task_span_of
+from elaswave.engines.pipeline.data.dataset import Dataset, order_of, task_span_of
 from elaswave.engines.pipeline.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.pipeline.data.torch_dataset import SeededLoading, SeedSample
 from elaswave.engines.pipeline.execution.layers import Layers
@@ -112,6 +112,7 @@ class MicroBatches:
             micro_batch_size=size,
             train_batch_size=self._training.train_batch_size,
             num_samples=num_samples,
+            order=order_of(self._dataset, step),
         )
         return SampleIds((first_sample + index for index in indices), seed, first)
 

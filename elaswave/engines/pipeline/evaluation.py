@@ -65,6 +65,7 @@ class Sums:
 
 
 NUM_SUMS = len(fields(Sums))
+EXPONENT_MAX = 700  # e to a much larger power is no float
 
 
 def count_correct(output: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor]:
@@ -121,11 +122,14 @@ class Evaluation:
             message = f"{name} was not evaluated after step {member.step}, as a worker had to leave"
             tell_error(member.recorder, message, is_warning=True)
             return
+        loss = sums.loss / sums.weight if sums.weight and math.isfinite(sums.loss) else None
+        is_language_model = member.config.model.name in ("gpt", "transformers")
         member.recorder.emit(
             HeldOut,
             step=member.step,
             name=name,
-            loss=sums.loss / sums.weight if sums.weight and math.isfinite(sums.loss) else None,
+            loss=loss,
+            perplexity=math.exp(min(loss, EXPONENT_MAX)) if is_language_model and loss is not None else None,
             accuracy=sums.correct / sums.classified if sums.classified else None,
             samples=len(self._sets[name]),
         )

@@ -22,7 +22,8 @@ MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
-WITHOUT_EFFECT = (("data", "evaluate_every_steps"),)  # settings of these sections that change no bit
+WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split", "legacy"))
+"""Settings of these sections that change no bit, unless they change the identity of the data, too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

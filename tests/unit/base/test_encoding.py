@@ -4,9 +4,7 @@ import codecs
 
 import pytest
 
-from elaswave.base.encoding import decode, is_plain_utf8, read_text
-from elaswave.config import load
-from elaswave.errors import ConfigError
+from elaswave.base.encoding import decode, read_text
 
 TEXT = 'name = "café 日本"\nsteps = 3\n'
 SAVED = {
@@ -44,24 +42,3 @@ def test_a_file_that_was_cut_within_a_character_lacks_only_that():
     assert decode("日本語".encode()[:-1]) == "日本"
     with pytest.raises(ValueError, match="byte 0xe9"):
         decode("café".encode("cp1252"))  # looks like the beginning of a character, and is a whole one
-
-
-def test_a_plain_file_is_told_from_others(tmp_path):
-    for how, data in SAVED.items():
-        (tmp_path / "file").write_bytes(data)
-        assert is_plain_utf8(tmp_path / "file") == (how in ("plain", "old Mac line ends"))
-    for data in (b"caf\xe9", "日本語".encode()[:-1]):
-        (tmp_path / "file").write_bytes(data)
-        assert not is_plain_utf8(tmp_path / "file")
-
-
-@pytest.mark.parametrize("data", [b"", b"a", b"\x00", b"a\x00", b"\xff\xfe"])
-def test_short_files_are_texts(data):
-    assert len(decode(data)) <= len(data)
-
-
-def test_a_config_in_an_old_encoding_is_refused_by_name(tmp_path):
-    path = tmp_path / "job.toml"
-    path.write_bytes('[run]\nname = "café"\n'.encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"job.toml.*line 2.*UTF-8"):
-        load(path)

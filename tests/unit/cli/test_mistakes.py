@@ -96,7 +96,10 @@ def status_of(words: str) -> int:
         ),
         ("launch my.toml --workers 2 --data.source text --data.path none", "data.path = 'none': no such"),
         ("launch my.toml --workers 2 --data.source text --data.path a.txt", "data.path = 'a.txt': has 4 tokens"),
-        ("launch my.toml --workers 2 --data.source tokens --data.path a.txt", "must be a file of at least 258 bytes"),
+        (
+            "launch my.toml --workers 2 --data.source tokens --data.path a.txt",
+            "cannot be read as tokens: it looks like text",
+        ),
         ("launch my.toml --workers 2 --faults none", "--faults = 'none': no such file"),
         ("launch my.toml --workers 2 --deepspeed none.json", "--deepspeed = 'none.json': no such file"),
         ("launch ds_config.json --workers 2", "--deepspeed ds_config.json"),

@@ -47,7 +47,7 @@ from elaswave.errors import ConfigError
         (
             {"data": {"switches": [{"step": 2, "source": "digits", "paths": ""}]}},
             "data.switches.0.paths",
-            "known here: path, source, step",
+            "known here: blend, path, source, step",
         ),
         (
             {"data": {"switches": [{"step": 9, "source": "digits"}, {"step": 9, "source": "digits"}]}},

@@ -8,6 +8,7 @@ from support.training import TINY
 
 from elaswave import train
 from elaswave.config import from_mapping
+from elaswave.engines.pipeline.data.dataset import split_data
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
 CODE = """
@@ -47,11 +48,11 @@ def test_no_compiler_is_imported_for_gradients_of_another_stage():
 
 
 def test_one_worker_names_the_files_that_are_left_out(tmp_path, monkeypatch, capsys):
-    (tmp_path / "a.txt").write_text("text")
+    (tmp_path / "a.txt").write_text("text" * 999)
     (tmp_path / "b.bin").write_bytes(b"\0" * 9)
     config = from_mapping({"data": {"source": "text", "path": str(tmp_path)}})
     for rank, followed, says in (("0", "0", True), ("1", "0", False), ("0", "1", False)):
         monkeypatch.setenv("RANK", rank)
         monkeypatch.setenv(FOLLOWED_VARIABLE, followed)
-        train._name_skipped(config)
+        split_data(config, train._tell_once)
         assert ("1 texts; skipped: b.bin (not a text)" in capsys.readouterr().err) == says

@@ -245,6 +245,17 @@ def test_a_classifier_counts_samples_and_shows_what_it_has_forgotten(job):
     assert "held-out <digits> after step 5: loss 0.1000, accuracy 90.0 % (300 samples)" in out.getvalue()
 
 
+def test_a_language_model_shows_its_perplexity_and_is_best_at_its_lowest_loss(job):
+    for loss, perplexity, accuracy in ((2.0, 7.389, 0.5), (1.0, 2.718, 0.4)):
+        job.emit("held_out", 1, name="val.bin", loss=loss, perplexity=perplexity, accuracy=accuracy, samples=3)
+        job.train(5, 0.1, tokens=16)
+    report = report_of(job.events)
+    told = "val.bin: loss 1.0000, perplexity 2.72, accuracy 40.0 % after step 5 (2.0000, 50.0 % before training)"
+    assert dict(facts(report))["held out"] == told
+    assert [result["perplexity"] for result in as_json(report)["held_out"]] == [7.389, 2.718]
+    assert ">7.39<" in page(report)
+
+
 def test_a_crashed_job_fails_its_check(tmp_path, capsys, monkeypatch):
     verdict = checker.RuleVerdict(rule=checker.Rule.SURVIVORS, looked_at="4 workers", violations=())
     monkeypatch.setattr(checker, "check", lambda *_, **__: [verdict])  # made-up events don't have all that it needs

@@ -1,22 +1,28 @@
-"""Reads `data.column` from files of any format that `data.source = "datasets"` accepts."""
+"""Reads rows from files of any format that `data.source = "datasets"` accepts, a few at a time."""
 
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterator, Mapping
+from enum import StrEnum
+from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from elaswave.base.encoding import is_plain_utf8
+import numpy as np
+
 from elaswave.base.plugins import import_optional
 from elaswave.base.spelling import normalized_name
 from elaswave.config import Data
 from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data.delimited import TableColumn, contain_token_ids
-from elaswave.engines.pipeline.data.json_rows import extract_column
-from elaswave.engines.pipeline.data.text_files import read_text_file
+from elaswave.engines.pipeline.data.json_rows import json_rows
+from elaswave.engines.pipeline.data.text_files import COMPRESSIONS, open_text
 from elaswave.errors import ConfigError
 
-ROWS_READ = 1000
-READERS = {
+IGNORED = -100  # a label that is not trained
+TOKEN_MAX = (1 << 31) - 1
+ROWS_READ = 256
+FORMATS = {
+    ".arrow": "arrow",
     ".csv": "csv",
     ".json": "json",
     ".jsonl": "json",
@@ -25,95 +31,111 @@ READERS = {
     ".tsv": "csv",
     ".txt": "text",
 }
-"""File suffix -> format name in `datasets`."""
-TEXT_TYPES = ("string", "large_string", "null")  # types that `datasets` gives columns of text, and empty columns
+DEFAULT_COLUMNS = ("text", "messages", "input_ids")  # the first that the data have, unless `data.column` names another
+FURTHER_COLUMNS = ("attention_mask", "chat_template_kwargs", "labels", "tools")
 
 
-class UnreadableRows(ConfigError):
-    """The package `datasets` can't read some files."""
+class Kind(StrEnum):
+    """What a row holds."""
+
+    TEXT = "a text"
+    IDS = "token ids"
+    LABELED = "token ids with labels"
+    CHAT = "a chat"
 
 
-def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tuple[Iterator[Sequence[Any]], bool]:
-    """Read `data.column` from tables or JSON files; return batches of its values, and whether they are token ids.
+class Row(NamedTuple):
+    """The value in `column` of the row with this `number`, from 1, and the row's other columns that have a meaning."""
 
-    Keep the folder `scratch` until all are read.
-    """
-    is_saved = (path / "dataset_info.json").exists()
-    kinds = {"saved"} if is_saved else {READERS.get(file.suffix.lower(), "") for file in files}
-    if len(kinds) != 1 or "" in kinds:
-        why = f"name a folder of save_to_disk, or files of one kind of {', '.join(READERS)}"
-        raise ConfigError("data.path", str(path), why)
-    kind = kinds.pop()
-    if kind in ("saved", "parquet"):
-        return _rows_by_datasets(kind, path, files, data.column)
-    readable = [_in_utf8(file, data.encoding, scratch / f"{number}-{file.name}") for number, file in enumerate(files)]
-    if kind == "json":
-        try:
-            return _rows_by_datasets(kind, path, readable, data.column)
-        except UnreadableRows:  # perhaps only for other columns, which have NaN, or values of several types
-            extract = scratch / "column.jsonl"
-            if not extract_column(zip(files, readable, strict=True), data.column, extract):
-                raise
-            return _rows_by_datasets(kind, path, [extract], data.column)
-    if kind != "csv":
-        return _rows_by_datasets(kind, path, readable, data.column)
-    tables = [TableColumn(in_utf8, str(file), data.column) for in_utf8, file in zip(readable, files, strict=True)]
-    is_tokenized = contain_token_ids(tables)
-    values = (value for table in tables for value in table.values())
-    cells = map(int, values) if is_tokenized else values
-    return iter(lambda: list(islice(cells, ROWS_READ)), []), is_tokenized
+    file: Path
+    number: int
+    column: str
+    value: Any
+    columns: Mapping[str, Any]
+
+    def refuse(self, why: str) -> ConfigError:
+        return ConfigError("data.column", self.column, f"in {self.file.name}, row {self.number} {why}")
+
+    def kind(self) -> Kind:
+        """Return what the row holds; raise ConfigError if it can't be trained on."""
+        if self.value is None:
+            raise self.refuse("has no value there; remove the row or fill it")
+        if isinstance(self.value, str):
+            if self.column in DEFAULT_COLUMNS[1:] and self.value.startswith("["):
+                raise self.refuse("has a list that was saved as a text; save the rows as JSON lines or Parquet")
+            return Kind.TEXT
+        is_list = isinstance(self.value, list)
+        if is_list and isinstance(self.value[0], dict):
+            return Kind.CHAT
+        if type(self.value[0] if is_list else self.value) is not int:
+            raise self.refuse(f"holds {self.value!r:.40}; name a column of texts, of token ids or of chats")
+        return Kind.LABELED if is_list and isinstance(self.columns.get("labels"), list) else Kind.IDS
+
+    def ids(self, column: str = "") -> np.ndarray:
+        """Return the row's token ids, or their values in another column; without padding that its mask marks."""
+        values = np.atleast_1d(self.columns[column] if column else self.value)
+        are_ids = values.dtype.kind == "i" and values.ndim == 1 and values.max() <= TOKEN_MAX
+        if not are_ids or ((values < 0) & (values != (IGNORED if column else 0))).any():
+            raise self.refuse(f"has other values than token ids{f' and {IGNORED} in {column}' * bool(column)}")
+        mask = self.columns.get("attention_mask")
+        if len(values) != np.size(self.value) or (mask is not None and np.shape(mask) != values.shape):
+            raise self.refuse("needs a label, and a value of attention_mask if it has that column, for each token")
+        return values if mask is None else values[np.asarray(mask, bool)]
 
 
-def _rows_by_datasets(
-    kind: str, path: Path, files: Sequence[Path], column: str
-) -> tuple[Iterator[Sequence[Any]], bool]:
-    """Read a column with the package `datasets`; return its batches, and whether its values are token ids."""
-    datasets = import_optional("datasets", "data.source", "datasets")
-    if kind == "saved":
-        dataset = datasets.load_from_disk(path)
+def format_of(file: Path) -> str:
+    """Return the format that a file's name tells, also if it is compressed; empty for an unknown one."""
+    name = file.with_suffix("") if file.suffix.lower() in COMPRESSIONS else file
+    return FORMATS.get(name.suffix.lower(), "")
+
+
+def encoding_of(data: Data) -> str:
+    return "" if data.encoding == BINARY else data.encoding
+
+
+def rows_of(file: Path, data: Data) -> Iterator[Row]:
+    """Yield the rows of a file, without those that are an empty list. A legacy run reads only `data.column`."""
+    column = ""
+    for number, values in enumerate(_columns_by_row(file, data), 1):
+        column = column or _find_column(values, data.column)
+        if values.get(column) != []:
+            yield Row(file, number, column, values.get(column), {} if data.legacy else values)
+
+
+def _columns_by_row(file: Path, data: Data) -> Iterator[Mapping[str, Any]]:
+    """Yield the values of each row of a file, by the names of their columns."""
+    file_format = format_of(file)
+    read = partial(open_text, file, encoding_of(data))
+    if file_format == "csv":
+        table = TableColumn(read, str(file), data.column)
+        convert = int if contain_token_ids([table]) else str
+        yield from ({data.column: convert(value)} for value in table.values())
+    elif file_format == "json":
+        with read() as text:
+            yield from json_rows(file, text)
+    elif file_format == "text":
+        with read() as text:
+            yield from ({"text": line.removesuffix("\n")} for line in text)
     else:
-        try:
-            dataset = datasets.load_dataset(kind, data_files=[str(file) for file in files], split="train")
-        except (datasets.exceptions.DatasetGenerationError, ValueError, StopIteration) as error:
-            empty = isinstance(error, StopIteration) or "corresponds to no data" in str(error)
-            cause = "it has no rows" if empty else " ".join(str(error.__cause__ or error).split())
-            raise UnreadableRows("data.path", str(path), f"cannot be read as {kind}: {cause[:300]}") from error
-    if column not in dataset.column_names:
-        column = next(
-            (name for name in dataset.column_names if normalized_name(name) == normalized_name(column)), column
-        )
-    if column not in dataset.column_names:
-        raise ConfigError("data.column", column, f"use one of {', '.join(dataset.column_names)}")
-    is_tokenized = _has_token_ids(dataset, column)
-    starts = range(0, len(dataset), ROWS_READ)
-    return (_checked_rows(dataset[start : start + ROWS_READ][column], column, start) for start in starts), is_tokenized
+        yield from _arrow_rows(file, data.column)
 
 
-def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
-    """Return the file itself if it is plain UTF-8, else a converted copy: `datasets` would misread other encodings."""
-    if encoding in ("", BINARY) and is_plain_utf8(file):
-        return file
-    copy.write_text(read_text_file(file, "" if encoding == BINARY else encoding), encoding="utf-8")
-    return copy
+def _arrow_rows(file: Path, column: str) -> Iterator[Mapping[str, Any]]:
+    """Yield the rows of a file of Parquet or Arrow. Columns without a meaning, such as images, stay unread."""
+    datasets = import_optional("datasets", "data.source", "datasets")
+    is_parquet = format_of(file) == "parquet"
+    reader = import_module("pyarrow.parquet").ParquetFile if is_parquet else import_module("pyarrow.ipc").open_stream
+    with file.open("rb") as opened, reader(opened) as table:
+        features = datasets.Features.from_arrow_schema(table.schema_arrow if is_parquet else table.schema)
+        names = list({_find_column(features, column), *features.keys() & FURTHER_COLUMNS})
+        for batch in table.iter_batches(ROWS_READ, columns=names) if is_parquet else table:
+            values = features.decode_batch(batch.select(names).to_pydict())
+            yield from (dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True))
 
 
-def _has_token_ids(dataset: Any, column: str) -> bool:
-    """Return whether a column holds token ids rather than texts; raise ConfigError if it holds neither."""
-    kind = dataset.features[column]
-    inner = getattr(kind, "feature", kind)
-    dtype = getattr(inner, "dtype", "")
-    if "int" in dtype:
-        return True
-    if inner is kind and (dtype in TEXT_TYPES or all(value is None for value in dataset[column])):
-        return False
-    texts = [name for name, kind in dataset.features.items() if getattr(kind, "dtype", "") in TEXT_TYPES]
-    remedy = f"use one of {', '.join(texts)}" if texts else "name data with a column of texts or of token ids"
-    raise ConfigError("data.column", column, f"holds {dtype or 'neither texts nor token ids'}; {remedy}")
-
-
-def _checked_rows(rows: Sequence[Any], column: str, first: int) -> Sequence[Any]:
-    """Return a batch of values, or raise ConfigError if one is missing; `first` rows precede the batch."""
-    for number, row in enumerate(rows, first + 1):
-        if row is None:
-            raise ConfigError("data.column", column, f"row {number} has no value there; remove the row or fill it")
-    return rows
+def _find_column(names: Collection[str], wanted: str) -> str:
+    """Return the name of the column to train on, which may differ from `wanted` in case and spaces."""
+    for candidate in DEFAULT_COLUMNS if wanted == DEFAULT_COLUMNS[0] else (wanted,):
+        if similar := [name for name in names if normalized_name(name) == normalized_name(candidate)]:
+            return candidate if candidate in similar else similar[0]
+    raise ConfigError("data.column", wanted, f"use one of {', '.join(names)}")

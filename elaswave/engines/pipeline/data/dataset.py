@@ -11,7 +11,7 @@ optional:
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Protocol
@@ -22,25 +22,29 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.base.splitmix import mix
-from elaswave.config import FILE_SOURCES, SOURCES, Config, Data, Model
+from elaswave.config import SOURCES, Config, Model
+from elaswave.config.training import TOKEN_SOURCES, Source, tasks_of
+from elaswave.engines.pipeline.data.blend import Blend
+from elaswave.engines.pipeline.data.files import Tell, ignore
 from elaswave.engines.pipeline.data.held_out import Subset, hold_out
-from elaswave.engines.pipeline.data.microbatch import SampleIds, permute
-from elaswave.engines.pipeline.data.tokens import (
-    SCAN_TOKENS,
+from elaswave.engines.pipeline.data.microbatch import Order, SampleIds, permute
+from elaswave.engines.pipeline.data.sources import (
     check_size,
     check_vocabulary,
-    describe_size,
+    digest_of,
+    document_end,
+    held_out_sources,
     num_samples,
-    open_tokens,
-    tokens_of_task,
+    open_source,
 )
+from elaswave.engines.pipeline.data.token_batches import RowDataset, TokenBatches
+from elaswave.engines.pipeline.data.token_cache import Rows
+from elaswave.engines.pipeline.data.token_files import Shards
+from elaswave.engines.pipeline.data.tokens import stdlib_text
 from elaswave.engines.pipeline.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.models.transformer import MASK
 from elaswave.errors import ConfigError
-
-DIGEST_BLOCKS = 256
-DIGEST_BLOCK_TOKENS = 1 << 16
 
 
 class Dataset(Protocol):
@@ -71,12 +75,11 @@ class TokenDataset:
 
     repeatable = True
 
-    def __init__(self, tokens: np.ndarray, sequence_length: int, vocabulary: int) -> None:
+    def __init__(self, tokens: np.ndarray | Shards, sequence_length: int, vocabulary: int) -> None:
         self._tokens = tokens
         self.num_tokens = len(tokens)
         self.sequence_length = sequence_length
         self._vocabulary = vocabulary
-        check_vocabulary(tokens[:SCAN_TOKENS], vocabulary)
 
     def __len__(self) -> int:
         return num_samples(self.num_tokens, self.sequence_length)
@@ -89,12 +92,7 @@ class TokenDataset:
         return torch.from_numpy(tokens)
 
     def identity(self) -> str:
-        """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many."""
-        digest = hashlib.sha256(f"{self._tokens.dtype} {len(self._tokens)}".encode())
-        stride = max(DIGEST_BLOCK_TOKENS, -(-len(self._tokens) // DIGEST_BLOCKS))
-        for start in range(0, len(self._tokens), stride):
-            digest.update(np.ascontiguousarray(self._tokens[start : start + DIGEST_BLOCK_TOKENS]).data)
-        return digest.hexdigest()[:16]
+        return digest_of(self._tokens)
 
 
 MASKED_SHARE = 0.15  # share of a sample's tokens that are masked, as in BERT
@@ -175,6 +173,9 @@ class TaskSequence:
     def _task_of(self, index: int) -> int:
         return bisect_right(self._first_samples, index) - 1
 
+    def task_at(self, step: int) -> Dataset:
+        return self._datasets[bisect_right(self._first_steps, step) - 1]
+
     def task_span(self, step: int) -> tuple[int, int, int]:
         """Return the first step, the first sample and the number of samples of the task that a step trains on."""
         task = bisect_right(self._first_steps, step) - 1
@@ -191,6 +192,13 @@ class TaskSequence:
 def task_span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
     """Return the first step, the first sample and the number of samples of the task that a step belongs to."""
     return dataset.task_span(step) if isinstance(dataset, TaskSequence) else (1, 0, len(dataset))
+
+
+def order_of(dataset: Dataset, step: int) -> Order | None:
+    """Return the order in which a step's task reads its samples if it is a blend; all other data are shuffled."""
+    task = dataset.task_at(step) if isinstance(dataset, TaskSequence) else dataset
+    samples = task.samples if isinstance(task, TokenBatches) else task
+    return samples.index_at if isinstance(samples, Blend) else None
 
 
 def _source_key(number: int) -> str:
@@ -217,22 +225,58 @@ def build_dataset(config: Config) -> Dataset:
     return split_data(config)[0]
 
 
-def split_data(config: Config) -> tuple[Dataset, dict[str, Dataset]]:
+def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, Dataset]]:
     """Open a config's data; returns the samples to train on, and the held-out sets by name."""
     config = complete(config)
-    data = config.data
-    tasks = [(1, "data", data.source, data.path)]
-    tasks += [(task.step, f"data.switches.{n}", task.source, task.path) for n, task in enumerate(data.switches)]
-    trained: list[tuple[int, Dataset]] = []
-    held_out: dict[str, Dataset] = {}
-    for number, (step, section, source, path) in enumerate(tasks):
-        dataset = _open_task(config, source, path, section, number)
-        if data.held_out:
-            name = Path(path).name or source
-            name = f"task {number + 1} ({name})" if data.switches else name
-            dataset, held_out[name] = _split_task(dataset, data.held_out)
-        trained.append((step, dataset))
-    return TaskSequence(trained) if data.switches else trained[0][1], held_out
+    tasks = tasks_of(config.data)
+    opened = {
+        source: _open(config, source, number, tell) for number, task in enumerate(tasks.values()) for source in task
+    }
+    opened |= {source: _open(config, source, 0, tell) for source in held_out_sources(config)}
+    end = document_end(config) if config.data.document_masking else None
+    needs_batches = end is not None or any(isinstance(dataset, RowDataset) for dataset in opened.values())
+
+    def with_batches(dataset: Dataset, source: Source) -> Dataset:
+        return TokenBatches(dataset, end) if needs_batches and source.kind in TOKEN_SOURCES else dataset
+
+    trained, held_out = _take_held_out(config, opened)
+    joined = [(step, with_batches(_blended(task, trained), task[0])) for step, task in tasks.items()]
+    named = {_name_of(config, source, held_out): with_batches(samples, source) for source, samples in held_out.items()}
+    return TaskSequence(joined) if config.data.switches else joined[0][1], named
+
+
+def _take_held_out(
+    config: Config, opened: Mapping[Source, Dataset]
+) -> tuple[Mapping[Source, Dataset], Mapping[Source, Dataset]]:
+    """Return the samples of each source that are trained, and those that are evaluated."""
+    count = config.data.held_out
+    trained = {source: dataset for source, dataset in opened.items() if not source.is_held_out}
+    held_out = {source: dataset for source, dataset in opened.items() if source.is_held_out}
+    if count and held_out:
+        for source, dataset in held_out.items():
+            held_out[source] = Subset(dataset, range(min(count, len(dataset))), is_shuffled=False)
+    elif count:
+        for source, dataset in trained.items():
+            trained[source], held_out[source] = _split_task(dataset, count)
+    return trained, held_out
+
+
+def _blended(task: Sequence[Source], datasets: Mapping[Source, Dataset]) -> Dataset:
+    if task[0].weight is None:
+        return datasets[task[0]]
+    return Blend([datasets[source] for source in task], [source.weight or 0 for source in task])
+
+
+def _name_of(config: Config, source: Source, held_out: Collection[Source]) -> str:
+    """Return the name under which the results on a source's held-out samples are reported."""
+    name = Path(source.path).name or source.kind
+    numbers = [number for number, task in enumerate(tasks_of(config.data).values(), 1) if source in task]
+    is_alone_in_task = source.weight is None and not source.is_held_out
+    if not is_alone_in_task and sum(Path(other.path).name == name for other in held_out) > 1:
+        name = source.path  # such as `*.bin` in several folders
+    if source.is_held_out:
+        return f"{name} ({config.data.held_out_split})" if config.data.held_out_split else name
+    return f"task {numbers[0]} ({name})" if config.data.switches else name
 
 
 def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
@@ -245,24 +289,24 @@ def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
     return hold_out(dataset, count, is_shuffled=not is_text)
 
 
-def _open_task(config: Config, source: str, path: str, section: str, number: int) -> Dataset:
-    """Open the data set of one task of the training, and check that it has enough samples.
+def _open(config: Config, source: Source, number: int, tell: Tell) -> Dataset:
+    """Open the data set of a source, and check that it has enough samples.
 
     Args:
-        section: the config section that names `source` and `path`, for messages.
-        number: the task's index: 0 for `data`, and from 1 for `data.switches`.
+        number: the index of its task: 0 for `data`, and from 1 for `data.switches`.
     """
-    if ":" in source:
-        dataset = _open_custom(config, source)
-    elif source in SOURCE_FACTORIES:
-        dataset = call_factory(f"{section}.source", source, SOURCE_FACTORIES[source], config, number)
-    elif source == "masked":
-        dataset = _open_masked(config.model)
+    model = config.model
+    if ":" in source.kind:
+        dataset = _open_custom(config, source.kind)
+    elif source.kind in SOURCE_FACTORIES:
+        dataset = call_factory(source.kind_key, source.kind, SOURCE_FACTORIES[source.kind], config, number)
+    elif source.kind == "masked":
+        dataset = _open_masked(model)
+    elif isinstance(tokens := open_source(config, source, tell), Rows):
+        return RowDataset(tokens, model.vocabulary)
     else:
-        tokens = tokens_of_task(config, source, path)
-        dataset = TokenDataset(tokens, config.model.sequence_length, config.model.vocabulary)
-    key, value = (f"{section}.path", path) if source in FILE_SOURCES else (f"{section}.source", source)
-    check_size(config, key, value, len(dataset), _describe_size(dataset))
+        return TokenDataset(tokens, model.sequence_length, model.vocabulary)
+    check_size(config, source, len(dataset), f"{len(dataset)} samples")
     return dataset
 
 
@@ -281,11 +325,5 @@ def _open_masked(model: Model) -> Dataset:
     if model.sequence_length < 2:
         why = "masked data needs at least 2: one stays visible"
         raise ConfigError("model.sequence_length", model.sequence_length, why)
-    tokens = open_tokens("stdlib", Path(), Data())
+    tokens = np.frombuffer(stdlib_text(), np.uint8)
     return MaskedDataset(TokenDataset(tokens, model.sequence_length, model.vocabulary), model.sequence_length)
-
-
-def _describe_size(dataset: Dataset) -> str:
-    if isinstance(dataset, TokenDataset):
-        return describe_size(dataset.num_tokens, dataset.sequence_length)
-    return f"{len(dataset)} samples"

@@ -6,9 +6,9 @@ right of the table and empty rows are left out.
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from typing import TextIO
 
 from elaswave.base.spelling import normalized_name
 from elaswave.errors import ConfigError
@@ -24,14 +24,15 @@ MISSING_MARKS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "n
 
 @dataclass(frozen=True, slots=True)
 class TableColumn:
-    """A column of a table in UTF-8, with any line ends.
+    """A column of a table.
 
     Attributes:
-        name: the name of the user's file, for messages; `file` may be a converted copy.
+        open: opens the table's text, with `\\n` as line ends.
+        name: the name of the file, for messages.
         column: the column's title, matched without regard to case and outer spaces.
     """
 
-    file: Path
+    open: Callable[[], TextIO]
     name: str
     column: str
 
@@ -39,7 +40,7 @@ class TableColumn:
         """Yield the column's value in each row below the header; raise ConfigError for a malformed row."""
         csv.field_size_limit(CELL_MAX)
         separator, is_spaced = self._find_separator()
-        with self.file.open(encoding="utf-8") as opened:
+        with self.open() as opened:
             rows = csv.reader(opened, delimiter=separator, skipinitialspace=is_spaced, strict=True)
             header = list[str]()
             position = 0
@@ -72,7 +73,7 @@ class TableColumn:
 
         The separator is the one with which one of the first lines contains the column's name.
         """
-        with self.file.open(encoding="utf-8") as opened:
+        with self.open() as opened:
             lines = [opened.readline(CELL_MAX) for _ in range(HEADER_SEARCH_LINES)]
         filled = [line for line in lines if line.strip(f"{SEPARATORS} \n")]
         if not filled:

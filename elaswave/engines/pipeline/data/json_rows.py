@@ -1,63 +1,45 @@
-"""Extracts one column of JSON files, read as Python reads them: with NaN, Infinity and any types in other columns."""
+"""Reads the rows of a JSON file as Python does: with NaN, Infinity, and values of any type in a column."""
 
 import json
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TextIO
 
-from elaswave.base.spelling import normalized_name
 from elaswave.errors import ConfigError
 
-
-def extract_column(files: Iterable[tuple[Path, Path]], column: str, target: Path) -> bool:
-    """Write JSON lines that have only the wanted column; false if there is no row.
-
-    Args:
-        files: for each file, its path as the user has named it, and the path of its text in UTF-8.
-
-    Raises:
-        ConfigError: a row is no JSON object, or no row has the column.
-    """
-
-    def is_wanted(name: str) -> bool:
-        return normalized_name(name) == normalized_name(column)
-
-    names = dict[str, None]()
-    with target.open("w", encoding="utf-8") as output:
-        for file, in_utf8 in files:
-            for row in _rows(file, in_utf8):
-                names |= dict.fromkeys(row)
-                # rows keep their numbers, so that one without a value is named later
-                output.write(json.dumps({name: value for name, value in row.items() if is_wanted(name)}) + "\n")
-    if names and not any(map(is_wanted, names)):
-        raise ConfigError("data.column", column, f"use one of {', '.join(names)}")
-    return bool(names)
+DECODER = json.JSONDecoder(parse_constant=lambda _: None)
+SPACE = re.compile(r"[\s\ufeff]*")  # files that were joined have byte order marks within
 
 
-def _rows(file: Path, in_utf8: Path) -> Iterator[dict[str, Any]]:
-    """Yield the JSON objects in `in_utf8`, the UTF-8 text of the user's `file`, which errors name."""
-    with in_utf8.open(encoding="utf-8") as text:
-        for number, row in enumerate(_values(file, text), 1):
-            if not isinstance(row, dict):
-                raise ConfigError("data.path", str(file), f"row {number} is no JSON object with columns")
-            yield row
+def json_rows(file: Path, text: TextIO) -> Iterator[dict[str, Any]]:
+    """Yield the objects in `text`, the content of `file`. A string in an array is a row with the column `text`."""
+    for number, row in enumerate(_values(file, text), 1):
+        if not isinstance(row, dict):
+            raise ConfigError("data.path", str(file), f"row {number} is no JSON object with columns")
+        yield row
 
 
 def _values(file: Path, text: TextIO) -> Iterator[Any]:
-    """Yield the JSON values of a file that has one array, or a value in each line."""
-    is_first = True
+    """Yield the values of a file that has one in each line. An array, or indented objects, are read at once."""
     for number, line in enumerate(text, 1):
-        if is_first and line.lstrip().startswith("["):
-            yield from _parse(file, line + text.read(), number)
-        elif line.strip():
-            is_first = False
-            yield _parse(file, line.rstrip(), number)
+        content = line.strip()
+        is_whole = content.endswith("}") and not content.startswith("[")
+        for value in _parse(file, content if is_whole or not content else line + text.read(), number):
+            if isinstance(value, list):
+                yield from ({"text": row} if isinstance(row, str) else row for row in value)
+            else:
+                yield value
 
 
-def _parse(file: Path, text: str, first_line: int) -> Any:
-    """Parse JSON that begins in line `first_line` of a file, with None for NaN and Infinity; errors name the line."""
+def _parse(file: Path, text: str, first_line: int) -> Iterator[Any]:
+    """Yield the JSON values in a text that begins in line `first_line` of a file; errors name the line."""
+    position = 0
     try:
-        return json.loads(text, parse_constant=lambda _: None)
+        while (position := SPACE.match(text, position).end()) < len(text):  # type: ignore[union-attr]  # always matches
+            value, position = DECODER.raw_decode(text, position)
+            yield value
+        return
     except json.JSONDecodeError as error:
         problem = f"line {first_line + error.lineno - 1}: {error.msg}"
     except (ValueError, RecursionError) as error:

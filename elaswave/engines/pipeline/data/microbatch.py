@@ -4,12 +4,14 @@ Each epoch has a keyed permutation: a Feistel network over the next power of fou
 range (Black and Rogaway, https://doi.org/10.1007/3-540-45760-7_9).
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Self
 
 from elaswave.base.splitmix import mix
 
 ROUNDS = 4
+Order = Callable[[int, int], int]
+"""The seed, and the number of samples that were read before -> the index of the next one."""
 
 
 class SampleIds(tuple[int, ...]):
@@ -34,15 +36,25 @@ class SampleIds(tuple[int, ...]):
 
 
 def sample_ids(
-    *, seed: int, step: int, micro_batch: int, micro_batch_size: int, train_batch_size: int, num_samples: int
+    *,
+    seed: int,
+    step: int,
+    micro_batch: int,
+    micro_batch_size: int,
+    train_batch_size: int,
+    num_samples: int,
+    order: Order | None = None,
 ) -> tuple[int, ...]:
-    """Return the indices of a micro-batch's samples, in an order that `seed` shuffles anew for each epoch."""
+    """Return the indices of a micro-batch's samples: by `order`, or else shuffled by `seed` anew for each epoch."""
     first = (step - 1) * train_batch_size + micro_batch * micro_batch_size
-    ids = []
-    for position in range(first, first + micro_batch_size):
-        epoch, index = divmod(position, num_samples)
-        ids.append(permute(index, num_samples, mix(mix(seed) ^ epoch)))
-    return tuple(ids)
+    positions = range(first, first + micro_batch_size)
+    return tuple([order(seed, n) if order else shuffled_index(seed, n, num_samples) for n in positions])
+
+
+def shuffled_index(seed: int, position: int, num_samples: int) -> int:
+    """Return the sample that is read after `position` others."""
+    epoch, index = divmod(position, num_samples)
+    return permute(index, num_samples, mix(mix(seed) ^ epoch))
 
 
 def permute(index: int, size: int, key: int) -> int:

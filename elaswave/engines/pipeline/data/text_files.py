@@ -1,11 +1,16 @@
 """Finds the text files in a folder, and reads them in any encoding."""
 
-from collections.abc import Iterator, Sequence
+import codecs
+import io
+import lzma
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import IO, TextIO
 
-from elaswave.base.encoding import detect, is_plain_utf8, read_text
+from elaswave.base.encoding import decode, detect
+from elaswave.base.plugins import import_optional
 from elaswave.config.training import BINARY
 from elaswave.errors import ConfigError
 
@@ -19,9 +24,11 @@ WRAPPER_SIGNATURES = {
     b"\x1f\x8b": "compressed by gzip",
     b"BZh": "compressed by bzip2",
     b"\xfd7zXZ\x00": "compressed by xz",
+    b"\x04\x22\x4d\x18": "compressed by lz4",
     b"\x28\xb5\x2f\xfd": "compressed by zstd",
 }
 """First bytes of file formats that wrap text."""
+COMPRESSIONS = {".bz2": "bz2", ".gz": "gzip", ".lz4": "lz4", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,29 +84,63 @@ def is_text(file: Path) -> bool:
 def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
     """Yield a file's bytes to train on, in pieces: a text as UTF-8, anything else unchanged.
 
-    Raises as `read_text_file` does.
+    Raises as `open_text` does.
     """
     if encoding == BINARY or not (encoding or wrapper_format(file) or is_text(file)):
         with file.open("rb") as opened:
             yield from iter(partial(opened.read, READ_SIZE), b"")
-    elif not encoding and is_plain_utf8(file):
-        with file.open(encoding="utf-8") as opened:  # with any line ends
-            yield from map(str.encode, iter(partial(opened.read, READ_SIZE), ""))
     else:
-        yield read_text_file(file, encoding).encode()
+        yield from map(str.encode, text_parts(file, encoding))
 
 
-def read_text_file(file: Path, encoding: str = "") -> str:
-    if wrapping := wrapper_format(file):
+def text_parts(file: Path, encoding: str = "") -> Iterator[str]:
+    """Yield the text of a file in parts. Raises as `open_text` does."""
+    with open_text(file, encoding) as text:
+        yield from iter(partial(text.read, READ_SIZE), "")
+
+
+def open_text(file: Path, encoding: str = "") -> TextIO:
+    """Open a file's text, with `\\n` as line ends and without a byte order mark; unpack it if its suffix says so.
+
+    Raises ConfigError if the file is no text, or if its encoding is uncertain.
+    """
+    if file.suffix.lower() not in COMPRESSIONS and (wrapping := wrapper_format(file)):
         raise ConfigError("data.path", str(file), f"is {wrapping}; unpack it, or save its text")
     try:
-        return read_text(file, encoding)
+        with _decoding(file, encoding) as text:
+            while text.read(READ_SIZE):
+                pass
+        return _decoding(file, encoding)
+    except (UnicodeError, LookupError):  # the file may declare its encoding; if not, the error below names the line
+        with _open_bytes(file) as opened:
+            content = opened.read()
+    try:
+        return io.StringIO(decode(content, encoding), newline=None)
     except ValueError as error:
         why = str(error) if encoding else f"{error}; or name its encoding, such as --data.encoding=cp1252"
         raise ConfigError("data.path", str(file), why) from error
 
 
-def joined_bytes(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
+def _decoding(file: Path, encoding: str) -> TextIO:
+    """Open a file as text in the encoding that its byte order mark names, or else in `encoding` or the detected one."""
+    with _open_bytes(file) as opened:
+        mark_bytes, detected = detect(opened.read(SNIFFED_BYTES))
+    codec = codecs.lookup(detected if mark_bytes or not encoding else encoding)
+    opened = _open_bytes(file)
+    opened.read(mark_bytes)
+    return io.TextIOWrapper(opened, codec.name)
+
+
+def _open_bytes(file: Path) -> IO[bytes]:
+    compression = COMPRESSIONS.get(file.suffix.lower())
+    if compression is None:
+        return file.open("rb")
+    if compression == "xz":
+        return lzma.open(file)
+    return import_optional("pyarrow", "data.path", str(file)).input_stream(str(file), compression=compression)
+
+
+def joined_bytes(files: Iterable[Path], encoding: str) -> Iterator[bytes]:
     """Yield the bytes of text files in pieces, with a line end between two files."""
     for number, file in enumerate(files):
         if number:

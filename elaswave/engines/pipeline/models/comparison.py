@@ -71,6 +71,18 @@ class Probe:
         raise ConfigError(setting, self._name, OTHER_VALUES)
 
 
+@torch.no_grad()
+def separates_documents(model: Any) -> bool:
+    """Return whether a model computes the same for two documents alone as for both in a row, given their positions."""
+    documents = torch.arange(2 * PROBE_TOKENS).view(2, -1) % model.config.get_text_config().vocab_size
+    positions = torch.arange(PROBE_TOKENS).repeat(1, 2)
+    try:
+        packed = model(input_ids=documents.view(1, -1), position_ids=positions, use_cache=False).logits
+    except MODEL_ERRORS:
+        return False
+    return is_close(packed.view(2, PROBE_TOKENS, -1), model(input_ids=documents, use_cache=False).logits)
+
+
 # Configs have no common names for their sizes. A name that these patterns miss or mistake can't change a verdict: the
 # copy is then too large or doesn't run, and the user is told that nothing was compared.
 LIMITS = {

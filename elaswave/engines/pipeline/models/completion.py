@@ -1,6 +1,7 @@
 """Completes a config with what follows from `model.path`: the commit on the Hub, the vocabulary and the tokenizer.
 
-The completed config is the one that workers compare, and that runs and checkpoints store.
+A training that an earlier release began also gets `data.legacy`, so that it keeps its tokens. The completed config is
+the one that workers compare, and that runs and checkpoints store.
 """
 
 import contextlib
@@ -9,7 +10,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from elaswave.config import Config, Model
+from elaswave.config import FILE_SOURCES, Config, Model, settings_in
+from elaswave.config.loading import trained_sources
 from elaswave.config.training import BINARY, BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
@@ -25,9 +27,17 @@ def complete(config: Config, run_folder: Path | None = None) -> Config:
 
     Completing it again changes nothing.
     """
-    model = config.model
-    if model.name != "transformers":
+    if config.model.name == "transformers":
+        config = _with_model_files(config, run_folder)
+    reads_files = any(source.kind in FILE_SOURCES for source in trained_sources(config))
+    if "legacy" in config.data.model_fields_set or not (reads_files or config.data.tokenizer):
         return config
+    data = config.data.model_copy(update={"legacy": _began_as_legacy(config, run_folder)})
+    return config.model_copy(update={"data": data})
+
+
+def _with_model_files(config: Config, run_folder: Path | None) -> Config:
+    model = config.model
     if not hub.COMMIT.fullmatch(model.revision) and (commit := _earlier_commit(config, run_folder)):
         model = model.model_copy(update={"revision": commit})
     if hub.is_on_hub(model):
@@ -53,7 +63,7 @@ def unused_tokenizer_warning(config: Config) -> str:
 def _reads_bytes(config: Config) -> bool:
     """Return whether the config trains on texts without a tokenizer, so that their bytes are the tokens."""
     data = config.data
-    has_texts = any(task.source in TEXT_SOURCES for task in (data, *data.switches))
+    has_texts = any(source.kind in TEXT_SOURCES for source in trained_sources(config))
     return has_texts and not data.tokenizer and data.encoding != BINARY
 
 
@@ -90,6 +100,43 @@ def _earlier_commit(config: Config, run_folder: Path | None) -> str:
             if model.get("path") == config.model.path:
                 return model.get("revision", "")
     return ""
+
+
+def _began_as_legacy(config: Config, run_folder: Path | None) -> bool:
+    """Return whether this run goes on with a training that reads the same files as 0.5.0 did."""
+    if config.data.dtype or config.data.document_masking:  # these change the tokens anyway
+        return False
+    if run_folder is not None:
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            return json.loads((run_folder / CONFIG_FILE).read_bytes())["data"].get("legacy", True)
+    checkpoint = checkpoint_with_same_files(config, run_folder)
+    return checkpoint is not None and read_manifest(checkpoint).config.get("data", {}).get("legacy", True)
+
+
+def checkpoint_with_same_files(config: Config, run_folder: Path | None) -> Path | None:
+    """Return the checkpoint that the run is to resume from, if its training began with files of the same names."""
+    present = config.model_dump(mode="json")
+    # Among earlier runs, only those of the same training count.
+    is_searched = config.checkpoint.resume == folders.AUTO and not config.checkpoint.folder
+    with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
+        for checkpoint in _resumable(config, run_folder):
+            with contextlib.suppress(ConfigError):
+                stored = settings_in(read_manifest(checkpoint).config)
+                is_same_training = not is_searched or _marks_of_training(stored) == _marks_of_training(present)
+                if is_same_training and _names_of_files(stored["data"]) == _names_of_files(present["data"]):
+                    return checkpoint
+    return None
+
+
+def _names_of_files(data: Mapping[str, Any]) -> list[str]:
+    """Return the kind of a config's first task, and the last parts of its paths, as the files may have moved."""
+    return [data["source"], *(Path(part["path"]).name for part in (data, *data["blend"]))]
+
+
+def _marks_of_training(settings: Mapping[str, Any]) -> list[Any]:
+    """Return the settings by which `checkpoint.resume = "auto"` tells trainings apart before it has their data."""
+    optimizer = settings["optimizer"]
+    return [settings["model"], settings["training"]["seed"], optimizer["name"], optimizer["lr"]]
 
 
 def _earlier_settings(config: Config, run_folder: Path | None) -> Iterator[Mapping[str, Any]]:

@@ -12,6 +12,7 @@ from elaswave.base.log import log
 from elaswave.config import Model
 from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.huggingface import import_transformers, weight_files_of
+from elaswave.engines.pipeline.models.tokenizer import load_with_settings
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint.export import read_parameters
 from elaswave.state.checkpoint.manifests import Manifest, read_manifest
@@ -43,10 +44,12 @@ def export_pretrained(folder: Path, target: Path) -> Manifest:
     if manifest.model:
         trained = {id(state[name]) for name in manifest.shapes}
         read_buffers(folder, {name: value for name, value in state.items() if id(value) not in trained})
-    target.mkdir(parents=True, exist_ok=True)
-    saved.save_pretrained(target)
     file = manifest.setting("data", "tokenizer")
     tokenizer = _tokenizer(source, "" if manifest.model or file == manifest.setting("model", "path") else file)
+    if tokenizer is not None and not manifest.model:
+        _agree_on_end_of_text(model, tokenizer)
+    target.mkdir(parents=True, exist_ok=True)
+    saved.save_pretrained(target)
     if tokenizer is None:
         log.warning(f"no tokenizer was found with the model {source!r}; save yours into {target}")
     else:
@@ -63,6 +66,18 @@ def _tie_head_as_trained(model: Any, manifest: Manifest) -> None:
     if any(module is head and f"{name}.weight" in manifest.shapes for name, module in model.named_modules()):
         head.weight = torch.nn.Parameter(head.weight.detach().clone())
         model.config.tie_word_embeddings = False
+
+
+def _agree_on_end_of_text(model: Any, tokenizer: Any) -> None:
+    """Let a config's model stop at the token that has ended its documents, and let the tokenizer name that token."""
+    known = model.generation_config.eos_token_id
+    stops = known if isinstance(known, list) else [] if known is None else [known]
+    if tokenizer.eos_token_id is None:
+        tokenizer.eos_token = tokenizer.convert_ids_to_tokens(stops[0]) if stops else None
+    elif tokenizer.eos_token_id not in stops:
+        still_special = [stop for stop in stops if stop in tokenizer.added_tokens_decoder]  # others are now text
+        model.generation_config.eos_token_id = [tokenizer.eos_token_id, *still_special]
+        model.config.get_text_config().eos_token_id = tokenizer.eos_token_id
 
 
 def _described_model(description: Mapping[str, Any]) -> tuple[Any, Any]:
@@ -109,7 +124,7 @@ def _empty_model(config: Any) -> Any:
 def _tokenizer(source: str, file: str) -> Any:
     """Load the tokenizer of `data.tokenizer`, or else the one that came with the model; None if there is neither."""
     transformers = import_transformers()
-    if file and Path(file).resolve().parent != Path(source).resolve():
-        return transformers.PreTrainedTokenizerFast(tokenizer_file=file) if Path(file).is_file() else None
+    if file and Path(file).resolve() != (Path(source) / hub.TOKENIZER_FILE).resolve():
+        return load_with_settings(file) if Path(file).is_file() else None
     names = hub.fetch_exported_files(Model(path=source)) if source else ()
     return transformers.AutoTokenizer.from_pretrained(source) if set(names) & set(hub.TOKENIZER_FILES) else None

@@ -16,7 +16,7 @@ from elaswave.base.plugins import import_optional
 from elaswave.config import Model
 from elaswave.config.training import BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
-from elaswave.engines.pipeline.models.comparison import narrow_copy
+from elaswave.engines.pipeline.models.comparison import narrow_copy, separates_documents
 from elaswave.engines.pipeline.models.corrections import CorrectedModel
 from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS, CutLM, ModuleLayer, PartNames, find_cuts, shell_of
 from elaswave.engines.pipeline.models.transformer import LayerSpec, use_keyed_dropouts
@@ -170,6 +170,18 @@ def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
     if config.sequence_length > longest:
         raise ConfigError("model.sequence_length", config.sequence_length, f"{config.path} goes up to {longest}")
     return CausalLM(model_config, weight_files_of(config) if has_weights else ())
+
+
+def check_document_masking(config: Model) -> None:
+    """Raise ConfigError unless `position_ids` keep packed documents apart in a narrow copy of the model."""
+    with _silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(0)  # all workers must come to the same verdict
+        with torch.device("meta"):
+            model = import_transformers().AutoModelForCausalLM.from_config(read_config(config), dtype=torch.float32)
+        compared = narrow_copy(model)
+        if compared is None or not separates_documents(compared[0]):
+            why = f"leave it out: position_ids were not seen to keep documents apart in {type(model).__name__}"
+            raise ConfigError("data.document_masking", True, why)
 
 
 class CausalLM(CutLM, CorrectedModel):

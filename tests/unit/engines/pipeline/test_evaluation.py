@@ -44,6 +44,7 @@ def test_the_figures_are_those_of_transformers_for_the_end_of_the_text(tmp_path,
     output = transformers.AutoModelForCausalLM.from_pretrained("tuned")(rows, labels=rows)
     assert (last["step"], last["name"], last["samples"]) == (3, "a.txt", 7)
     assert last["loss"] == pytest.approx(output.loss.item(), rel=1e-6)
+    assert last["perplexity"] == pytest.approx(output.loss.exp().item(), rel=1e-5)
     assert last["accuracy"] == (output.logits[:, :-1].argmax(-1) == rows[:, 1:]).double().mean().item() > 0
 
 

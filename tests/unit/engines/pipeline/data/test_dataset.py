@@ -7,8 +7,7 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.engines.pipeline.data import dataset as dataset_module
-from elaswave.engines.pipeline.data import text_files, tokens
+from elaswave.engines.pipeline.data import sources, text_files, tokens
 from elaswave.engines.pipeline.data.dataset import TokenDataset, build_dataset
 from elaswave.errors import ConfigError
 
@@ -125,7 +124,7 @@ def test_token_beyond_the_vocabulary_is_found_before_or_when_used(tmp_path, monk
     with pytest.raises(ConfigError, match="the data has token 300") as caught:
         build_dataset(config("tokens", path))
     assert caught.value.key == "model.vocabulary"
-    monkeypatch.setattr(dataset_module, "SCAN_TOKENS", 8)
+    monkeypatch.setattr(sources, "SCAN_TOKENS", 8)
     path = write_tokens(tmp_path / "t.bin", [1] * 36 + [300] + [1] * 10)
     data = build_dataset(config("tokens", path))
     data.sample(0)
@@ -142,8 +141,8 @@ def test_identity_sees_content_and_length():
 
 
 def test_identity_of_large_data_reads_blocks_of_it(monkeypatch):
-    monkeypatch.setattr(dataset_module, "DIGEST_BLOCKS", 4)
-    monkeypatch.setattr(dataset_module, "DIGEST_BLOCK_TOKENS", 2)
+    monkeypatch.setattr(sources, "DIGEST_BLOCKS", 4)
+    monkeypatch.setattr(sources, "DIGEST_BLOCK_TOKENS", 2)
     tokens = np.zeros(40, np.uint16)
     before = TokenDataset(tokens, 2, 256).identity()
     tokens[5] = 1

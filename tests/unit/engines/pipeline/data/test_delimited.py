@@ -1,5 +1,6 @@
 """A table gives the texts of the named column, however it was saved, or is refused with the row and the remedy."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -35,7 +36,7 @@ REFUSED = {
 
 def table(folder: Path, text: str) -> TableColumn:
     (folder / "rows.csv").write_bytes(text.encode())
-    return TableColumn(folder / "rows.csv", "rows.csv", "text")
+    return TableColumn(partial((folder / "rows.csv").open, encoding="utf-8"), "rows.csv", "text")
 
 
 @pytest.mark.parametrize("saved", SAVED)

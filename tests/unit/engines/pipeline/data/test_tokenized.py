@@ -14,12 +14,6 @@ TEXTS = ["a b c d", "b c", "d d d a b"]
 IDS = [1, 2, 3, 4, 2, 3, 4, 4, 4, 1, 2]
 
 
-@pytest.fixture(autouse=True)
-def caches(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", str(tmp_path / "hf"))
-
-
 @pytest.fixture
 def tokenizer(tmp_path):
     words = tokenizers.models.WordLevel({"?": 0, "a": 1, "b": 2, "c": 3, "d": 4}, unk_token="?")
@@ -147,7 +141,7 @@ def test_other_columns_of_json_may_have_what_python_writes(others, name, tmp_pat
         ("rows.csv", "id,text\n1,\n2,\n", "row 1 .line 2. has no"),
         ("rows.jsonl", "", "it has no rows"),
         ("rows.jsonl", '{"text": "a"}\n{"text": \n', "rows.jsonl.*cannot be read as json"),
-        ("rows.jsonl", '{"text": "abcd"}\n{"text": null}\n', "data.column = 'text': row 2 has no value"),
+        ("rows.jsonl", '{"text": "abcd"}\n{"text": null}\n', "data.column = 'text': in rows.jsonl, row 2 has no value"),
         ("rows.jsonl", '{"text": "a"}\n{"text": NaN}', "row 2 has no value"),
         ("rows.jsonl", '{"text": "a", "score": NaN}\n\n{"text": a}', "line 3: Expecting value"),
         ("rows.jsonl", '{"words": "a", "score": NaN}\n{"words": "b", "score": "c"}', "use one of .*words"),

@@ -1,0 +1,112 @@
+"""Turns documents into tokens, in pieces, so that memory is bounded and all cores work on one large file, too.
+
+A piece ends only where the tokenizer begins a new token anyway. It is encoded behind the end of the piece before, whose
+tokens are dropped. So the tokens are those of the whole text, also if the tokenizer marks the beginning of a text.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Any, NamedTuple, TypeVar
+
+from elaswave.base.plugins import import_optional
+
+T = TypeVar("T")
+PIECE_CHARACTERS = 1 << 14
+CONTEXT_CHARACTERS = 128  # on either side of a cut
+CUTS_TRIED = 32  # before the piece is made longer
+BATCH_CHARACTERS = 1 << 21
+BATCH_PIECES_MAX = 1 << 14
+PLACEHOLDER = (1 << 32) - 1  # an id that no token has
+
+
+class Piece(NamedTuple):
+    """A part of a document. Its `text` begins with `context_tokens` tokens of the part before."""
+
+    text: str
+    context_tokens: int
+    is_last: bool
+
+
+def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: int | None) -> Iterator[Sequence[int]]:
+    """Yield the tokens of documents, each given as consecutive parts of its text.
+
+    A document gets what the tokenizer puts around a text, and ends with one token `end`. Empty ones are left out.
+    """
+    opening, closing = _tokens_around_text(tokenizer)
+    if end is not None and closing[-1:] != [end]:
+        closing.append(end)
+    last_token = None  # of the present document
+    pieces = (piece for parts in documents for piece in _pieces(tokenizer, parts))
+    for batch in batches_of(pieces, lambda piece: len(piece.text)):
+        encodings = tokenizer.encode_batch_fast([piece.text for piece in batch], add_special_tokens=False)
+        for piece, encoding in zip(batch, encodings, strict=True):
+            if tokens := encoding.ids[piece.context_tokens :]:
+                yield tokens if last_token is not None else opening + tokens
+                last_token = tokens[-1]
+            if piece.is_last and last_token is not None:
+                yield closing[:-1] if last_token == end else closing
+                last_token = None
+
+
+def encode_whole(tokenizer: Any, documents: Iterator[Iterable[str]]) -> Iterator[Sequence[int]]:
+    """Yield the tokens of each document as a legacy training has them: with nothing but what the tokenizer adds."""
+    texts = map("".join, documents)
+    for batch in batches_of(texts, len):
+        yield from (encoding.ids for encoding in tokenizer.encode_batch_fast(batch))
+
+
+def _tokens_around_text(tokenizer: Any) -> tuple[list[int], list[int]]:
+    """Return the tokens that the tokenizer itself puts before a text, and those behind it."""
+    encoding = import_optional("tokenizers", "data.tokenizer", "").Encoding()
+    encoding.pad(1, pad_id=PLACEHOLDER)
+    tokens = tokenizer.post_process(encoding).ids
+    position = tokens.index(PLACEHOLDER)
+    return tokens[:position], tokens[position + 1 :]
+
+
+def _pieces(tokenizer: Any, parts: Iterable[str]) -> Iterator[Piece]:
+    """Cut one document into pieces of about `PIECE_CHARACTERS`."""
+    text = ""
+    context_tokens = 0
+    position = PIECE_CHARACTERS  # in `text`, where the next cut is tried
+    for part in parts:
+        text += part
+        start = 0
+        while position + CUTS_TRIED + CONTEXT_CHARACTERS < len(text):
+            if cut := _find_cut(tokenizer, text, position):
+                yield Piece(text[start : cut[0]], context_tokens, is_last=False)
+                position, context_tokens = cut
+                start = position - CONTEXT_CHARACTERS
+            position += PIECE_CHARACTERS
+        text = text[start:]
+        position -= start
+    yield Piece(text, context_tokens, is_last=True)
+
+
+def _find_cut(tokenizer: Any, text: str, first: int) -> tuple[int, int] | None:
+    """Return a position from `first` on that no token spans, and the number of tokens in the context before it."""
+    # Within a run of letters, digits or spaces, the tokens may depend on where it began, so it must end at the cut.
+    kinds = [(character.isalpha(), character.isdigit()) for character in text[first - 1 : first + CUTS_TRIED]]
+    ends = [first + n for n, (kind, following) in enumerate(pairwise(kinds)) if any(kind) and kind != following]
+    for cut in ends:
+        before = text[cut - CONTEXT_CHARACTERS : cut]
+        tokens = tokenizer.encode(before, add_special_tokens=False).ids
+        around = tokenizer.encode(before + text[cut : cut + CONTEXT_CHARACTERS], add_special_tokens=False).ids
+        if around[: len(tokens)] == tokens:
+            return cut, len(tokens)
+    return None
+
+
+def batches_of(pieces: Iterable[T], characters_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Group pieces of text into batches of about `BATCH_CHARACTERS`."""
+    batch = []
+    size = 0
+    for piece in pieces:
+        batch.append(piece)
+        size += characters_of(piece)
+        if size >= BATCH_CHARACTERS or len(batch) == BATCH_PIECES_MAX:
+            yield batch
+            batch = []
+            size = 0
+    if batch:
+        yield batch

@@ -1,0 +1,193 @@
+"""Opens the sources that a config names, and checks them against its model and batch; without torch."""
+
+import contextlib
+import hashlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from elaswave.base.bundled import path_or_bundled
+from elaswave.config import FILE_SOURCES, Config
+from elaswave.config.loading import trained_sources
+from elaswave.config.training import Source
+from elaswave.engines.pipeline.data.files import EVERY_SPLIT, TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.token_cache import Rows
+from elaswave.engines.pipeline.data.token_files import Shards
+from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
+from elaswave.engines.pipeline.models import hub
+from elaswave.engines.pipeline.models.completion import checkpoint_with_same_files
+from elaswave.engines.pipeline.models.tokenizer import end_of_text, load_tokenizer
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
+
+SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
+DIGEST_BLOCKS = 256
+DIGEST_BLOCK_TOKENS = 1 << 16
+
+
+def uses_model_tokenizer(config: Config) -> bool:
+    return config.model.name == "transformers" and config.data.tokenizer == config.model.path
+
+
+def held_out_sources(config: Config) -> list[Source]:
+    """Return the sources that have the held-out samples, unless those are taken from the trained ones."""
+    data = config.data
+    if data.held_out_path:
+        return [Source("data.held_out_path", "data.source", data.source, data.held_out_path, is_held_out=True)]
+    with_files = [source for source in trained_sources(config) if source.kind in FILE_SOURCES]
+    by_path = {source.path: source._replace(is_held_out=True) for source in with_files}
+    return list(by_path.values()) if data.held_out_split else []
+
+
+def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
+    """Open the tokens of one source of a completed config; raise ConfigError if it can't be trained or evaluated."""
+
+    def tell_of_source(line: str) -> None:
+        tell(f"{source.key} = {source.path or source.kind!r}: {line}")
+
+    has_tokenizer = source.kind in ("text", "datasets") or (source.kind == "stdlib" and uses_model_tokenizer(config))
+    changes = {"tokenizer": _tokenizer_file(config) if has_tokenizer else ""}
+    data = config.data.model_copy(update=changes | ({"legacy": False} if source.is_held_out else {}))
+    path = path_or_bundled(source.path or source.kind)
+    split = data.held_out_split if source.is_held_out else TRAIN
+    length = config.model.sequence_length
+    with naming(source):
+        tokens = open_tokens(source.kind, path, data, split=split, model_folder=_folder_of(config), tell=tell_of_source)
+        if source.is_held_out:
+            _check_untrained(config, source, files_of(source.kind, path, split, ignore))
+    if isinstance(tokens, Rows):
+        if data.document_masking:
+            why = f"leave it out: each row of {source.path} is a sample of its own, and sees no other"
+            raise ConfigError("data.document_masking", True, why)
+        tokens = _fitted(tokens, length, tell_of_source)
+        samples = len(tokens.index)
+        check_vocabulary(tokens.pairs[:SCAN_TOKENS, 0], config.model.vocabulary)
+        size = f"{samples} rows to train on"
+    else:
+        samples = num_samples(len(tokens), length)
+        parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
+        for part in parts:
+            check_vocabulary(part[: SCAN_TOKENS // len(parts)], config.model.vocabulary)
+        size = f"{len(tokens)} tokens, that is {samples} samples of {length}"
+    check_size(config, source, samples, size)
+    return tokens
+
+
+@contextlib.contextmanager
+def naming(source: Source) -> Iterator[None]:
+    """Let the errors about files in this context name the setting that has the source's path."""
+    try:
+        yield
+    except ConfigError as error:
+        if error.key != "data.path":
+            raise
+        raise ConfigError(source.key, error.value, error.remedy) from error
+
+
+def document_end(config: Config) -> int:
+    """Return the token behind which `data.document_masking` lets a new document begin."""
+    file = _tokenizer_file(config)
+    end = end_of_text(load_tokenizer(file), file, _folder_of(config))
+    if end is None:
+        why = "needs the end of text; give the model's config.json an eos_token_id"
+        raise ConfigError("data.document_masking", True, why)
+    return end
+
+
+def _folder_of(config: Config) -> Path | None:
+    return hub.folder_of(config.model) if config.model.name == "transformers" else None
+
+
+def _tokenizer_file(config: Config) -> str:
+    """Return the path of the tokenizer.json, or an empty one; a model's own comes with its chat template."""
+    if not uses_model_tokenizer(config):
+        return config.data.tokenizer
+    hub.fetch_exported_files(config.model)
+    return str(hub.tokenizer_of(config.model))
+
+
+def _check_untrained(config: Config, held_out: Source, files: Sequence[Path]) -> None:
+    """Raise ConfigError if one of the files of a held-out source is trained, too."""
+    resolved = {file.resolve() for file in files}
+    names = {file.name for file in (*files, *resolved)}  # resolving thousands of shards would take long
+    for source in trained_sources(config):
+        if source.kind not in FILE_SOURCES:
+            continue
+        path = path_or_bundled(source.path)
+        trained = files_of(source.kind, path, EVERY_SPLIT if config.data.legacy else TRAIN, ignore)
+        if both := [file for file in trained if file.name in names and file.resolve() in resolved]:
+            why = f"{both[0]} would be held out, but {source.key} trains it; name other files in one of them"
+            raise ConfigError(held_out.key, held_out.path, why)
+
+
+def _fitted(rows: Rows, sequence_length: int, tell: Tell) -> Rows:
+    """Return the rows cut to the sequence, without those that then have no target, and tell how many there are."""
+    starts, lengths, first_targets = rows.index.T
+    longest = sequence_length + 1  # the last token is only a target
+    has_target = (first_targets >= 0) & (first_targets < sequence_length)
+    num_cut = int((lengths > longest).sum())
+    num_left_out = int((~has_target).sum())
+    if num_cut or num_left_out:
+        line = f"{num_cut:,} of {len(lengths):,} rows are cut to model.sequence_length = {sequence_length}"
+        tell(line + f"; {num_left_out:,} with nothing to train within it are left out" * bool(num_left_out))
+    return Rows(rows.pairs, np.stack([starts, np.minimum(lengths, longest), first_targets], 1)[has_target])
+
+
+def num_samples(num_tokens: int, sequence_length: int) -> int:
+    """Return the number of samples in so many tokens; each needs one more than its length, shared with the next."""
+    return max(0, (num_tokens - 1) // sequence_length)
+
+
+def check_vocabulary(tokens: np.ndarray, vocabulary: int) -> None:
+    if len(tokens) and ((wrong := int(tokens.max())) >= vocabulary or (wrong := int(tokens.min())) < 0):
+        remedy = "use the model's own tokenizer and the right data.dtype, or a model with a larger vocabulary"
+        raise ConfigError("model.vocabulary", vocabulary, f"the data has token {wrong}; {remedy}")
+
+
+def check_size(config: Config, source: Source, samples: int, size: str) -> None:
+    """Raise ConfigError unless a source has enough samples, also for those that are held out of it.
+
+    A task's only source must fill a step. `size` describes it.
+    """
+    key, value = (source.key, source.path) if source.kind in FILE_SOURCES else (source.kind_key, source.kind)
+    if source.is_held_out or source.weight is not None:
+        needed = 1
+        remedy = "use more data or a smaller model.sequence_length"
+    else:
+        needed = config.training.train_batch_size
+        remedy = f"one step needs training.train_batch_size = {needed}; use more data or a smaller batch"
+    if samples < needed:
+        raise ConfigError(key, value, f"has {size}; {remedy}")
+    if not held_out_sources(config) and config.data.held_out > samples - needed:
+        why = f"{value} has {size}, and one step needs {needed}; hold out at most {samples - needed}"
+        raise ConfigError("data.held_out", config.data.held_out, why)
+
+
+def digest_of(tokens: np.ndarray | Shards) -> str:
+    """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many.
+
+    Of shards, it covers the length of each, and blocks of those that a start opens.
+    """
+    parts = tokens.probed() if isinstance(tokens, Shards) else [tokens]
+    digest = hashlib.sha256(str(tokens.lengths).encode() if isinstance(tokens, Shards) and len(parts) > 1 else b"")
+    for part in parts:
+        digest.update(f"{part.dtype} {len(part)}".encode())
+        stride = max(DIGEST_BLOCK_TOKENS, -(-len(part) * len(parts) // DIGEST_BLOCKS))
+        for start in range(0, len(part), stride):
+            digest.update(np.ascontiguousarray(part[start : start + DIGEST_BLOCK_TOKENS]).data)
+    return digest.hexdigest()[:16]
+
+
+def warn_of_newer_files(config: Config, run_folder: Path | None, tell: Tell) -> None:
+    """Tell of files of tokens that were modified after the checkpoint to resume from; `digest_of` may miss that."""
+    paths = [path_or_bundled(source.path) for source in trained_sources(config) if source.kind == "tokens"]
+    checkpoint = checkpoint_with_same_files(config, run_folder) if paths else None
+    if checkpoint is None:
+        return
+    with contextlib.suppress(ConfigError, OSError):  # reported when the data are opened
+        saved_s = (checkpoint / MANIFEST_FILE).stat().st_mtime
+        files = [file for path in paths for file in files_of("tokens", path, TRAIN, ignore)]
+        if newer := [file for file in files if file.stat().st_mtime > saved_s]:
+            which = f"{newer[0]} and {len(newer) - 1:,} more files were" if newer[1:] else f"{newer[0]} was"
+            tell(f"{which} modified after {checkpoint.name} was saved; unless that was a copy, results will differ")

@@ -1,0 +1,112 @@
+"""The files in `~/.cache/elaswave` that hold tokenized data. One process of a machine writes them, and all map them.
+
+A file has its name only when it is whole and on the disk. What a killed writer has left is removed by the next one.
+"""
+
+import contextlib
+import hashlib
+import os
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from elaswave.base.clock import Deadline
+from elaswave.base.file_lock import locked
+from elaswave.base.files import write_file
+from elaswave.engines.pipeline.data.columns import IGNORED
+from elaswave.errors import ConfigError
+
+CACHE_VARIABLE = "XDG_CACHE_HOME"
+TOKENIZING_S = 7 * 24 * 3600.0
+CACHE_FORMAT = 5  # version of the files in the cache; raise it to have them made again
+STREAM_TYPES = {".uint8": np.uint8, ".uint16": np.uint16, ".uint32": np.uint32, ".ids": np.uint32}
+"""The type of a stream's tokens, by the suffix of its file; `.ids` is for those that needed no tokenizer."""
+INDEX_SUFFIX = ".index"
+ROWS_SUFFIX = ".rows"
+
+
+class Rows(NamedTuple):
+    """Rows of tokens that each are one sample.
+
+    Attributes:
+        pairs: each token with its label, (tokens of all rows, 2).
+        index: of each row, its start in `pairs`, its length, and the first position that has a target or else -1.
+    """
+
+    pairs: np.ndarray
+    index: np.ndarray
+
+
+def cached(settings: str, files: Sequence[Path], write: Callable[[Path], None]) -> Path:
+    """Return the cache's file for these settings and the present state of the files, after making it if it is missing.
+
+    `write` gets its path without a suffix, and passes that to `write_stream` or `write_rows`.
+    """
+    digest = hashlib.sha256(f"{CACHE_FORMAT} {settings}".encode())
+    for file in files:
+        state = file.stat()
+        digest.update(os.fsencode(f"{file.resolve()} {state.st_size} {state.st_mtime_ns}"))
+    stem = _cache_folder() / digest.hexdigest()[:24]
+    candidates = [stem.with_suffix(suffix) for suffix in (*STREAM_TYPES, INDEX_SUFFIX)]
+    why_late = f"another worker has not finished tokenizing {files[0]}"
+    with locked(stem.with_suffix(".lock"), Deadline(TOKENIZING_S), why_late):  # one makes the file, the others wait
+        if not any(map(Path.exists, candidates)):
+            for unfinished in stem.parent.glob(f".{stem.name}.*"):
+                with contextlib.suppress(OSError):
+                    unfinished.unlink()
+            write(stem)
+    return next(filter(Path.exists, candidates))
+
+
+def read(file: Path) -> np.ndarray | Rows:
+    """Map a file that `cached` has returned."""
+    if file.suffix != INDEX_SUFFIX:
+        return _mapped(file, STREAM_TYPES[file.suffix])
+    return Rows(_mapped(file.with_suffix(ROWS_SUFFIX), np.int32).reshape(-1, 2), _mapped(file, np.int64).reshape(-1, 3))
+
+
+def write_stream(stem: Path, suffix: str, parts: Iterable[Any]) -> None:
+    """Write consecutive parts of a stream of tokens; `suffix` is one of `STREAM_TYPES`."""
+    _write(stem.with_suffix(suffix), STREAM_TYPES[suffix], parts)
+
+
+def write_rows(stem: Path, rows: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
+    """Write the tokens and labels of some rows, and then their index, which shows that both are complete."""
+    index = array("q")
+
+    def pairs() -> Iterator[np.ndarray]:
+        start = 0
+        for tokens, labels in rows:
+            targets = np.flatnonzero(labels[1:] != IGNORED)  # the target of a position is the label of the next one
+            index.extend((start, len(tokens), targets[0] if len(targets) else -1))
+            start += len(tokens)
+            yield np.stack([tokens, labels], 1)
+
+    _write(stem.with_suffix(ROWS_SUFFIX), np.int32, pairs())
+    _write(stem.with_suffix(INDEX_SUFFIX), np.int64, [index])
+
+
+def _write(file: Path, dtype: type, parts: Iterable[Any]) -> None:
+    def write_parts(hidden: Path) -> None:
+        with hidden.open("wb") as opened:
+            for part in parts:
+                opened.write(np.asarray(part, dtype).tobytes())
+
+    write_file(file, write_parts, is_durable=True)
+
+
+def _mapped(file: Path, dtype: type) -> np.ndarray:
+    return np.memmap(file, dtype, mode="r") if file.stat().st_size else np.empty(0, dtype)
+
+
+def _cache_folder() -> Path:
+    try:
+        folder = Path(os.environ.get(CACHE_VARIABLE) or Path.home() / ".cache") / "elaswave" / "tokens"
+        folder.mkdir(parents=True, exist_ok=True)
+    except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
+        why = f"{error}; name a folder that can be written"
+        raise ConfigError(CACHE_VARIABLE, os.environ.get(CACHE_VARIABLE, ""), why) from error
+    return folder

@@ -1,0 +1,208 @@
+"""Maps files of token ids as their writers meant them, and joins shards into one stream.
+
+| writer | what tells the type |
+|---|---|
+| `numpy.save` | the header |
+| llm.c | a header of 256 int32: a magic number, a version, and the number of tokens |
+| Megatron, GPT-NeoX | the `.idx` beside the `.bin` |
+| datatrove | the `.ds.index`, whose last entry is the number of tokens, or else the `.ds.metadata` |
+| nanoGPT, OLMo, `ndarray.tofile` | nothing, so `data.dtype` does; OLMo's files end in `.npy` all the same |
+
+A start opens at most `PROBED_SHARDS` files. If they have one layout, the sizes of all others tell their lengths, and
+each is checked when it is first read.
+"""
+
+import struct
+from bisect import bisect_right
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import accumulate
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from elaswave.engines.pipeline.data.text_files import CONTROLS, SNIFFED_BYTES, wrapper_format
+from elaswave.errors import ConfigError
+
+PROBED_SHARDS = 64
+MAPPED_FILES_MAX = 128  # each map holds a file descriptor
+LLM_C_HEADER_BYTES = 1024
+LLM_C_TYPES = {20240520: "<u2", 20240801: "<u4"}  # by magic number: GPT-2's tokens, and Llama 3's
+LLM_C_EVALUATION = 20240522
+MEGATRON_HEADER = struct.Struct("<9sQBQQ")  # magic, version, code of the type, number of sequences and of documents
+MEGATRON_MAGIC = b"MMIDIDX\0\0"
+MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+HIGH_HALF_MAX = 15  # of a four-byte id, as no vocabulary has more than 2**20 tokens
+
+
+class Layout(NamedTuple):
+    """The type of a file's tokens, and the number of bytes before them."""
+
+    dtype: np.dtype
+    offset: int = 0
+
+
+PLAIN = Layout(np.dtype("<u2"))
+
+
+class Shards:
+    """The tokens of some files, one after the other. A slice gives them as int64.
+
+    Attributes:
+        lengths: the number of tokens in each file.
+    """
+
+    def __init__(self, files: Sequence[Path], dtype: str) -> None:
+        """List the files' lengths, opening only a few; `dtype` is `data.dtype`."""
+        self._sizes = {file: size for file in files if (size := file.stat().st_size)}
+        self._files = list(self._sizes)
+        self._dtype = dtype
+        if not self._files:
+            raise ValueError("it is empty")
+        last = len(self._files) - 1
+        self._probed = sorted({number * last // (PROBED_SHARDS - 1) for number in range(PROBED_SHARDS)})
+        layouts = {layout_of(self._files[number], dtype) for number in self._probed}
+        self._layouts = [*layouts] * (last + 1) if len(layouts) == 1 else [layout_of(f, dtype) for f in self._files]
+        sizes = zip(self._sizes.values(), self._layouts, strict=True)
+        self.lengths = [(size - layout.offset) // layout.dtype.itemsize for size, layout in sizes]
+        self._starts = list(accumulate(self.lengths, initial=0))
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __getitem__(self, span: slice) -> np.ndarray:
+        start, stop, _ = span.indices(len(self))
+        parts = [np.empty(0, np.int64)]
+        while start < stop:
+            number = bisect_right(self._starts, start) - 1
+            first = self._starts[number]
+            parts.append(self._shard(number)[start - first : stop - first].astype(np.int64))
+            start = self._starts[number + 1]
+        return np.concatenate(parts)
+
+    def probed(self) -> list[np.ndarray]:
+        """Return the tokens of a few evenly spaced files."""
+        return [self._shard(number) for number in self._probed]
+
+    def _shard(self, number: int) -> np.ndarray:
+        file = self._files[number]
+        return _map(self, file, self._sizes[file], self._layouts[number], self._dtype)
+
+
+@lru_cache(MAPPED_FILES_MAX)
+def _map(owner: Shards, file: Path, size: int, layout: Layout, dtype: str) -> np.ndarray:
+    """Map a shard, after checking that it has the size and layout with which `owner` has listed it."""
+    try:
+        if file.stat().st_size != size:
+            raise ValueError("it has changed since the job began")
+        if layout_of(file, dtype) != layout:
+            raise ValueError("it has another header or type than the other shards; give it a place in data.blend")
+        return np.memmap(file, layout.dtype, "r", layout.offset)
+    except ConfigError:
+        raise
+    except (OSError, ValueError) as error:
+        raise ConfigError("data.path", str(file), f"cannot be read: {error}") from error
+
+
+def layout_of(file: Path, dtype: str) -> Layout:
+    """Return how a file stores its tokens: as its header or index says, or else as `dtype` does.
+
+    Raises ConfigError if the file has no token ids, or not as many as it should.
+    """
+    with file.open("rb") as opened:
+        start = opened.read(SNIFFED_BYTES)
+    try:
+        layout = _numpy_layout(file, start) or _llm_c_layout(file, start) or _megatron_layout(file)
+        layout = layout or _datatrove_layout(file) or _raw_layout(file, start, dtype)
+        if (file.stat().st_size - layout.offset) % layout.dtype.itemsize:
+            raise ValueError(f"its size is no multiple of {layout.dtype.itemsize} bytes, that of a token")
+    except (ValueError, struct.error) as error:
+        raise ConfigError("data.path", str(file), f"cannot be read as tokens: {error}") from error
+    return layout
+
+
+def _numpy_layout(file: Path, start: bytes) -> Layout | None:
+    if not start.startswith(np.lib.format.MAGIC_PREFIX):
+        return None
+    array = np.load(file, mmap_mode="r")
+    if array.dtype.kind not in "iu" or not array.flags.c_contiguous:
+        raise ValueError(f"it holds {array.dtype}, or its rows are not stored one by one; save integers in C order")
+    return _checked(Layout(array.dtype, array.offset), file, array.size, "header")
+
+
+def _llm_c_layout(file: Path, start: bytes) -> Layout | None:
+    magic = int.from_bytes(start[:4], "little")
+    if magic == LLM_C_EVALUATION:
+        raise ValueError("it has llm.c's questions for an evaluation")
+    if magic not in LLM_C_TYPES:
+        return None
+    (count,) = struct.unpack_from("<i", start, 8)
+    return _checked(Layout(np.dtype(LLM_C_TYPES[magic]), LLM_C_HEADER_BYTES), file, count, "header")
+
+
+def _megatron_layout(file: Path) -> Layout | None:
+    index = file.with_suffix(".idx")
+    if file == index:
+        raise ValueError(f"it is an index; name {file.with_suffix('.bin').name}")
+    if not index.exists():
+        return None
+    magic, _, code, sequences, _ = MEGATRON_HEADER.unpack(_read_at(index, 0, MEGATRON_HEADER.size))
+    if magic != MEGATRON_MAGIC or code not in MEGATRON_TYPES or not sequences:
+        raise ValueError(f"{index.name} is no index of Megatron for token ids")
+    dtype = np.dtype(MEGATRON_TYPES[code])
+    # The header is followed by the length of each sequence in tokens, and then by its start in bytes.
+    (last_length,) = struct.unpack("<i", _read_at(index, MEGATRON_HEADER.size + 4 * sequences - 4, 4))
+    (last_start,) = struct.unpack("<q", _read_at(index, MEGATRON_HEADER.size + 12 * sequences - 8, 8))
+    return _checked(Layout(dtype), file, last_start // dtype.itemsize + last_length, "index")
+
+
+def _datatrove_layout(file: Path) -> Layout | None:
+    index = Path(f"{file}.index")
+    metadata = Path(f"{file}.metadata")
+    mask = Path(f"{file}.loss")
+    if mask.exists() and 0 in _read_at(mask, 0, 1 << 20):
+        raise ValueError(f"{mask.name} masks its loss, which only a column of labels does here; remove that file")
+    if index.exists():
+        (count,) = struct.unpack("<Q", _read_at(index, max(0, index.stat().st_size - 8), 8))
+    elif metadata.exists():
+        count = int(metadata.read_text("utf-8").partition("\n")[2].partition("\n")[0])  # below the tokenizer's name
+    else:
+        return None
+    return _checked(Layout(np.dtype("<u2" if file.stat().st_size == 2 * count else "<u4")), file, count, "index")
+
+
+def _raw_layout(file: Path, start: bytes, dtype: str) -> Layout:
+    """Return the layout of a file that doesn't describe itself. Without `dtype`, it must look like two-byte ids."""
+    if dtype:
+        return Layout(np.dtype(dtype).newbyteorder("<"))
+    remedy = "if it does hold two-byte ids, set data.dtype = 'uint16'"
+    if wrapping := wrapper_format(file):
+        raise ValueError(f"it is {wrapping}; unpack it, or {remedy}")
+    if start.startswith((b"PAR1", b"\xff\xff\xff\xff")):
+        raise ValueError(f"it is a table of Parquet or Arrow, for data.source = 'datasets'; {remedy}")
+    has_byte_order_mark = start.startswith((b"\xff\xfe", b"\xfe\xff"))
+    if has_byte_order_mark or len(start.translate(None, CONTROLS)) == len(start):
+        raise ValueError(f"it looks like text, for data.source = 'text' or 'datasets'; {remedy}")
+    halves = np.frombuffer(start[: len(start) // 8 * 8], "<u2").reshape(-1, 4)
+    largest = halves.max(0, initial=0)
+    high = max(largest[1], largest[3])
+    has_larger_low_halves = 4 * np.count_nonzero(halves[:, 0] > HIGH_HALF_MAX) > len(halves)
+    if (largest[0] and not high) or (has_larger_low_halves and high <= HIGH_HALF_MAX):
+        size, wider = ("four", "uint32") if largest[2] else ("eight", "int64")
+        raise ValueError(f"it looks like {size}-byte ids, so set data.dtype = '{wider}'; {remedy}")
+    return PLAIN
+
+
+def _checked(layout: Layout, file: Path, count: int, teller: str) -> Layout:
+    """Return the layout if the file has the number of tokens that its header or index tells."""
+    size = file.stat().st_size
+    if size != layout.offset + count * layout.dtype.itemsize:
+        raise ValueError(f"its {teller} tells of {count:,} tokens, which don't fit its {size:,} bytes; copy it again")
+    return layout
+
+
+def _read_at(file: Path, offset: int, size: int) -> bytes:
+    with file.open("rb") as opened:
+        opened.seek(min(offset, file.stat().st_size))
+        return opened.read(size)

@@ -1,0 +1,86 @@
+"""A blend has its weights in every stretch of a training, and reads each source in epochs of its own."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+from support.corpora import config_of, opened
+
+from elaswave.config import Config, from_mapping
+from elaswave.engines.pipeline.build import MicroBatches
+from elaswave.errors import ConfigError
+
+SIZES = (50, 7, 20)
+
+
+@pytest.fixture
+def parts(tmp_path):
+    """Three files in which all tokens of sample i of source n are 1000 * n + i, but for the last target."""
+    for number, size in enumerate(SIZES):
+        np.save(tmp_path / f"{number}.npy", np.repeat(np.arange(size + 1) + 1000 * number, 4))
+    return lambda *weights: [{"path": str(tmp_path / f"{n}.npy"), "weight": x} for n, x in enumerate(weights)]
+
+
+def read(config: Config, steps, seed=7):
+    """Return source and sample of all that these steps train."""
+    batches = MicroBatches(config.training.model_copy(update={"seed": seed}), opened(config)[0])
+    ids = [batches.ids(step, number) for step in steps for number in range(config.micro_batches)]
+    return [divmod(int(batches.batch(batch)[0][0, 0]), 1000) for batch in ids]
+
+
+@pytest.mark.parametrize("first", [1, 1_000_000, 10**12 + 3])
+def test_every_step_has_the_weights(parts, first):
+    config = config_of("tokens", blend=parts(0.6, 0.1, 0.3), batch=10)
+    for step in range(first, first + 5):
+        assert Counter(source for source, _ in read(config, [step])) == {0: 6, 1: 1, 2: 3}
+
+
+def test_odd_weights_hold_within_a_few_samples(parts):
+    weights = np.array([0.123456, 1e-2, 3.3])
+    counts = Counter(source for source, _ in read(config_of("tokens", blend=parts(*weights), batch=10), range(1, 101)))
+    assert np.abs([counts[n] for n in range(3)] - 1000 * weights / weights.sum()).max() <= 1
+
+
+def test_no_sample_comes_twice_before_all_of_its_source_have(parts):
+    config = config_of("tokens", blend=parts(5, 2, 3), batch=10)
+    samples = read(config, range(1, 21))
+    for number, size in enumerate(SIZES):
+        indices = [index for source, index in samples if source == number]
+        assert sorted(indices[:size]) == sorted(indices[size : 2 * size]) == list(range(size))
+        assert indices[:size] != indices[size : 2 * size]
+    assert read(config, [20]) == samples[-10:]
+    assert read(config, [20], seed=8) != samples[-10:]
+
+
+def test_the_identity_has_the_proportions(parts):
+    identities = [opened(config_of("tokens", blend=parts(*x)))[0].identity() for x in ((7, 3), (0.7, 0.3), (3, 7))]
+    assert identities[0] == identities[1] != identities[2]
+
+
+def test_a_later_task_has_a_blend_of_its_own_and_each_source_its_held_out_samples(parts):
+    switch = {"step": 30, "source": "tokens", "blend": parts(1, 3)}
+    config = config_of("tokens", blend=parts(3, 1), batch=4, switches=[switch], held_out=2)
+    assert Counter(source for source, _ in read(config, [29])) == {0: 3, 1: 1}
+    assert Counter(source for source, _ in read(config, [30])) == {0: 1, 1: 3}
+    assert {index for source, index in read(config, range(1, 40)) if source == 1} == set(range(5))
+    assert [len(samples) for samples in opened(config)[1].values()] == [2, 2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("data", "told"),
+    [
+        ({"source": "text", "path": "a", "blend": [{"path": "b", "weight": 1}]}, "data.path = 'a': leave it out"),
+        ({"source": "text", "blend": [{"weight": 1}]}, "data.blend.0.path = '': data.source = 'text' needs a path"),
+        ({"blend": [{"source": "digits", "weight": 1}]}, "data.blend.0.source = 'digits': a blend needs one of"),
+        ({"blend": [{"weight": 0}]}, "data.blend.0.weight = 0"),
+        ({"blend": [{"weight": 1, "paht": "a"}]}, "known here: path, source, weight"),
+    ],
+)
+def test_mistakes_are_named(data, told):
+    with pytest.raises(ConfigError, match=told):
+        from_mapping({"data": data})
+
+
+def test_an_error_names_the_part(parts):
+    with pytest.raises(ConfigError, match=r"data.blend.3.path = .*cannot be read"):
+        opened(config_of("tokens", blend=parts(1, 1, 1, 1)))

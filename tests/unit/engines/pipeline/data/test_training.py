@@ -1,0 +1,75 @@
+"""A config trains packed documents and chats as transformers does, and its export stops at the end of text."""
+
+import pytest
+import torch
+from support.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, write_tokenizer
+from support.lazy import Lazy, needs
+
+from elaswave.cli import export
+from elaswave.config import load
+from elaswave.errors import ConfigError
+from elaswave.run.events import Recorder
+from elaswave.train import train
+
+pytestmark = needs("hf", "tokenizers", "transformers")
+transformers = Lazy("transformers")
+ONE_STEP = ["--training.steps=1", "--training.train_batch_size=2", "--training.micro_batch_size=2"]
+ONE_STEP += ["--model.name=transformers", "--model.path=model", "--data.source=datasets", "--data.path=rows.jsonl"]
+
+
+@pytest.fixture
+def net(tmp_path, monkeypatch):
+    """A saved Llama whose config names an ordinary token as its end of text."""
+    monkeypatch.chdir(tmp_path)
+    write_llama(tmp_path / "model", eos_token_id=2)
+    torch.manual_seed(0)
+    net = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained("model"))
+    net.save_pretrained("model")
+    return net
+
+
+def mean_loss(net, samples):
+    """Return the loss of transformers over all targets of some pairs of tokens and labels, each computed alone."""
+    counts = [sum(label >= 0 for label in labels[1:]) for _, labels in samples]
+    losses = [net(torch.tensor([ids]), labels=torch.tensor([labels])).loss.item() for ids, labels in samples]
+    return sum(loss * count for loss, count in zip(losses, counts, strict=True)) / sum(counts)
+
+
+def test_masked_documents_have_the_loss_of_each_alone(tmp_path, net):
+    tokenizer = write_tokenizer(tmp_path / "model")
+    write_rows(tmp_path / "rows.jsonl", [{"text": text} for text in ("Rome", "Amsterdam", "X")])
+    parts = [tokenizer.encode(text).ids for text in (f"Rome{END}", "Amst", f"terdam{END}", f"X{END}")]
+    expected = pytest.approx(mean_loss(net, [(ids, ids) for ids in parts]), rel=1e-6)
+    words = [*ONE_STEP, "--model.sequence_length=8"]
+    assert train(load(None, [*words, "--data.document_masking=true"]), recorder=Recorder(())) == expected
+    assert train(load(None, words), recorder=Recorder(())) != expected
+
+
+def test_a_model_that_ignores_positions_cannot_mask_documents(tmp_path, net):
+    write_tokenizer(tmp_path / "model")
+    (tmp_path / "model/model.safetensors").unlink()
+    transformers.BloomConfig(vocab_size=258, hidden_size=8, n_head=2).save_pretrained("model")
+    write_rows(tmp_path / "rows.jsonl", [{"text": "Rome" * 9}])
+    with pytest.raises(ConfigError, match="not seen to keep documents apart in BloomForCausalLM"):
+        train(load(None, [*ONE_STEP, "--model.sequence_length=8", "--data.document_masking=true"]))
+    with pytest.raises(ConfigError, match="needs position_ids"):
+        load(None, ["--data.document_masking=true"])
+
+
+def test_chats_have_the_loss_of_their_answers_and_the_export_is_ready(tmp_path, net, monkeypatch):
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(tmp_path))
+    tokenizer = write_tokenizer(tmp_path / "tokenizer")
+    chats = {"Where?": "In Rome.", "And when is that?": "Now."}
+    rows = [[{"role": "user", "content": x}, {"role": "assistant", "content": y}] for x, y in chats.items()]
+    write_rows(tmp_path / "rows.jsonl", [{"messages": row} for row in rows])
+    samples = []
+    for question, answer in chats.items():
+        prompt = tokenizer.encode(f"<|turn|>user\n{question}{END}\n<|turn|>assistant\n").ids
+        targets = tokenizer.encode(answer + END).ids
+        samples.append((prompt + targets, [-100] * len(prompt) + targets))
+    loss = train(load(None, [*ONE_STEP, "--data.tokenizer=tokenizer/tokenizer.json"]), recorder=Recorder(()))
+    assert loss == pytest.approx(mean_loss(net, samples), rel=1e-6)
+    export.run([str(tmp_path), "tuned", "--transformers"])
+    exported = transformers.AutoTokenizer.from_pretrained("tuned")
+    assert (exported.eos_token, exported.chat_template) == (END, CHAT_TEMPLATE)
+    assert transformers.GenerationConfig.from_pretrained("tuned").eos_token_id == [exported.eos_token_id]
