@@ -1,6 +1,6 @@
 """Parts of the script's `Job`: what it tells about its worker, and the calls for pipeline parallelism."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from operator import attrgetter
 from types import TracebackType
@@ -51,7 +51,7 @@ class Handle:
     @property
     def step(self) -> int:
         """The last committed step; 0 before the first."""
-        return self.member.step
+        return self.member.step - self.member.body.is_before_update
 
     @property
     def loss(self) -> float:
@@ -63,6 +63,7 @@ class PipelineCalls:
     """The methods of a `Job` for pipeline parallelism, where the script gives its model as a list of layers."""
 
     member: Member
+    _given: list[object]  # the script's objects that now belong to the job, such as its model and its data
 
     def _layers_to_train(self, call: str, *, needs_model: bool) -> "PipelineEngine":
         """Return the pipeline engine for the public method that `call` names.
@@ -106,6 +107,7 @@ class PipelineCalls:
         from elaswave.engines.pipeline.handles import ModelHandle
 
         engine = self._layers_to_train("job.pipeline", needs_model=False)
+        self._given += [model, dataset]
         return ModelHandle(engine, model, dataset, loss=loss, collate=collate)
 
     def shard(
@@ -138,13 +140,17 @@ class PipelineCalls:
         from elaswave.engines.pipeline.optimizer_handle import OptimizerHandle
 
         engine = self._layers_to_train("job.shard", needs_model=True)
+        self._given += [make, schedule]
         return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
 
     def attempts(self) -> "Iterator[Attempt]":
         """Iterate over the `training.steps` steps of a pipeline. A step that a failure interrupts is yielded again.
 
+        So is a committed step, if a failure has cut the script's code after it short. It is not trained again, and the
+        script's variables are set back first: see docs/replacements.md#in-a-pipeline.
+
         Call it on every worker. A spare waits in here until it is needed. A worker that leaves early, or is never
-        needed, exits in here: code after the loop runs only on workers that have trained to the end.
+        needed, exits in here: code after the loop runs only on workers that have the trained weights.
 
         Example:
             pipeline = job.pipeline(model, dataset, loss=loss_fn)
@@ -154,10 +160,13 @@ class PipelineCalls:
                     pipeline.forward_backward(attempt.micro_batches)
                     sharded.step()
         """
+        engine = self._layers_to_train("job.attempts", needs_model=True)
+        return offer_steps(self.member, self._attempt_maker(engine))
+
+    def _attempt_maker(self, engine: "PipelineEngine") -> "Callable[[], Attempt]":
         from elaswave.engines.pipeline.handles import Attempt
 
-        engine = self._layers_to_train("job.attempts", needs_model=True)
-        return offer_steps(self.member, lambda: Attempt(engine))
+        return lambda: Attempt(engine)
 
 
 class PipelineJob(Handle, PipelineCalls):
@@ -165,6 +174,7 @@ class PipelineJob(Handle, PipelineCalls):
 
     def __init__(self, member: Member) -> None:
         self.member = member
+        self._given = []
         provide_group(member)
 
     def __enter__(self) -> Self:

@@ -29,6 +29,8 @@ from elaswave.script.loop.main_worker.outside_training import OutsideTraining
 from elaswave.state.checkpoint import folders, kept_file
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
+    from elaswave.engines.pipeline.engine import PipelineEngine
+    from elaswave.engines.pipeline.handles import Attempt
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.steps.evaluation import Evaluation
     from elaswave.script.loop.steps.step import Step
@@ -120,6 +122,8 @@ class Job(PipelineJob, FormerNames):
                     print(step.number, step["loss"])
         """
         main_tasks.claim(do_all_wait=False)
+        if (is_main := self.member.body.answer_is_main()) is not None:
+            return successor.note_answer(is_main, is_of_script=True)
         return self.member.engine.note_answer(successor.note_answer(self._is_main(), is_of_script=True))
 
     def _is_main(self) -> bool:
@@ -146,6 +150,17 @@ class Job(PipelineJob, FormerNames):
         loop: Loop | None = getattr(member.engine, "loop", None)
         return member.view is not None if loop is None else loop.status.index >= 0
 
+    def _attempt_maker(self, engine: "PipelineEngine") -> "Callable[[], Attempt]":
+        """Return the maker of a script's attempts, with which its variables and its own work survive a failure."""
+        from elaswave.engines.pipeline_script.body import ScriptBody, ScriptEnd
+
+        member = self.member
+        if member.config.elasticity.script_state.is_off:
+            member.body = ScriptEnd(member)
+            return super()._attempt_maker(engine)
+        member.body = body = ScriptBody(engine, self._given)
+        return body.make_attempt
+
     # -- a training loop of your own ---------------------------------------------------------------------------
 
     def keep(self, *things: Any, copies: int | None = None, buffers: Mapping[str, str] | None = None) -> None:
@@ -153,7 +168,8 @@ class Job(PipelineJob, FormerNames):
 
         Call it on every worker, before the loop that uses the state. The job starts with the state of the lowest rank.
         Checkpoints have it, and a failed worker's replacement gets it from the survivors. The state of an object
-        without `state_dict()` is its attributes, as far as they can be serialized.
+        without `state_dict()` is its attributes, as far as they can be serialized. A pipeline refuses this call, and
+        keeps the script's variables without it.
 
         Args:
             copies: shard the state of these optimizers, with this many replicas of each shard on other workers. If
@@ -307,7 +323,7 @@ class Job(PipelineJob, FormerNames):
         """Write a file as `torch.save` does.
 
         Call it on every worker, not under `if job.is_main`. One of them writes; if it fails, another one does. The
-        file is complete on return.
+        file is complete on return. A pipeline refuses this call inside its loop; save under `if job.is_main:` there.
 
         Args:
             path: a path, or a URL of `fsspec`.
@@ -348,7 +364,7 @@ class Job(PipelineJob, FormerNames):
         """Call `work` on the main worker, and return its result, a JSON value, on all workers.
 
         Call it on every worker, outside the loop over batches. If the main worker fails meanwhile, the next one calls
-        `work` again.
+        `work` again. A pipeline refuses this call inside its loop; use `if job.is_main:` there.
 
         Raises:
             Exception: what `work` raised; the other workers raise a RuntimeError that names it.

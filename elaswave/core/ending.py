@@ -166,7 +166,8 @@ def finish_together(member: Member) -> bool:
     except Damaged as damaged:
         recover(member, str(damaged), member.view)
         return False
-    member.client.finish()
+    if member.body.end_training():
+        member.client.finish()
     note_finished(member, is_early=member.step < member.config.training.steps)
     return True
 
@@ -200,13 +201,27 @@ def exit_if_unsaved() -> None:
     os._exit(1)  # nothing else changes the status at exit
 
 
-def leave_loop(member: Member) -> None:
-    """End the job after the last committed step, together with all other members, as the script has left its loop."""
+def leave_loop(member: Member, *, has_lost_member: bool = False) -> None:
+    """End the job after the last committed step, together with all other members, as the script has left its loop.
+
+    A worker that the job goes on without exits in here, as the code after the loop is for those with the weights.
+    """
     with errors_end_worker(member):
         member.last_step = member.step
         member.timings.is_loop_left = True
-        while not finish_together(member):
-            member.last_step = member.step  # a failure may have rolled back the last step; it is not repeated
+        member.body.end(has_left=True)
+        try:
+            if has_lost_member:
+                recover(member)
+            while not (member.has_left or (member.body.settle() and finish_together(member))):
+                member.last_step = member.step  # a failure may have rolled back the last step; it is not repeated
+        except Dismissed as dismissed:
+            note_dismissal(member, dismissed)
+        if member.has_left:
+            member.close()
+            with suppress(OSError, ValueError):
+                sys.stdout.flush()
+            os._exit(exit_status(member))  # Python would swallow a SystemExit while it closes a loop
 
 
 def leave_with_block(member: Member, error: BaseException | None) -> None:
@@ -214,10 +229,12 @@ def leave_with_block(member: Member, error: BaseException | None) -> None:
 
     A failure is reported first; without one, a training that is still running is ended.
     """
+    is_training = member.views.is_recovered and not (member.has_finished or member.has_left)
+    if is_training and not (is_failure(error) or member.error_at_loop_exit):
+        leave_loop(member)
+    member.body.end_job(has_failed=is_failure(error))
     if is_failure(error):
         member.fail(error)
-    elif member.views.is_recovered and not (member.has_finished or member.has_left or member.error_at_loop_exit):
-        leave_loop(member)
     member.close()
     if error is None and member.error_at_loop_exit is not None:
         raise member.error_at_loop_exit

@@ -23,8 +23,7 @@ def restart_with_main_worker(member: Member) -> None:
     If the step can't be saved, the first survivor takes over instead, as the state would otherwise be lost.
     """
     try:
-        with suppress(LaunchError):
-            _save_and_restart(member)
+        try_restart(member, successor.NO_SUCCESSOR)
     except PeerLost:
         recover(member)
         return
@@ -34,10 +33,10 @@ def restart_with_main_worker(member: Member) -> None:
         worker_log.warning(successor.WITHOUT_SETUP.format(rank=member.rank))
 
 
-def _save_and_restart(member: Member) -> None:
+def try_restart(member: Member, why: str) -> None:
     """Save the last step and restart all workers from it; return only if that is impossible. Collective.
 
-    Rank 0 asks for a successor: its next process runs the script as the main worker.
+    Without a main worker, rank 0 asks for a successor: its next process runs the script as the main worker.
     """
     world = member.world()
     restart = member.restart
@@ -45,10 +44,11 @@ def _save_and_restart(member: Member) -> None:
         return
     member.engine.wait_for_copies()
     member.checkpoints.keep_last_step()
-    if member.step:
-        save_step(member)
-    num_coming = restart.agree_on_coming(world)
-    if all(gather_json(world, restart.finds_last_step)):
-        if world.rank == 0:
-            successor.request_successor()
-        restart.go_back(successor.NO_SUCCESSOR, LaunchError(successor.NO_SUCCESSOR), num_coming=num_coming)
+    with suppress(LaunchError):
+        if member.step:
+            save_step(member)
+        num_coming = restart.agree_on_coming(world)
+        if all(gather_json(world, restart.finds_last_step)):
+            if world.rank == 0 and not member.entered_view.main:
+                successor.request_successor()
+            restart.go_back(why, LaunchError(why), num_coming=num_coming)

@@ -27,6 +27,7 @@ from elaswave.core.final_barrier import FinalBarrier
 from elaswave.core.folder_trial import FolderTrial
 from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
+from elaswave.core.loop_body import LoopBody
 from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
@@ -114,6 +115,7 @@ class Member:
         self.recorder = recorder
         self._probe = probe
         self.engine = Engine()
+        self.body = LoopBody()
         self._step = 0
         self.loss = float("nan")
         self.last_step = config.training.steps

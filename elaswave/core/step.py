@@ -50,6 +50,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
     """
     was_skipped = False
     try:
+        member.body.begin()
         member.engine.prepare()
         take_rank(member)
         arrival.take_part()
@@ -59,14 +60,17 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
         member.engine.begin()
         recover(member, "start")
         while not member.has_left:
+            if not member.body.settle():
+                continue
+            is_repeated = member.body.is_owed  # the others meet this worker only when it has repeated the step
             if member.lacks_main_setup:
                 restart_with_main_worker(member)
                 continue
-            if member.step >= member.last_step:
+            if member.step >= member.last_step and not is_repeated:
                 if ending.finish_together(member):
                     return
                 continue
-            if member.leavers:  # the last recovery has made it safe for further ones to leave
+            if member.leavers and not is_repeated:  # the last recovery has made it safe for further ones to leave
                 change_members(member)
                 continue
             step_before = member.step
@@ -77,7 +81,9 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
                 if ending.is_generator_left_by_choice():
                     ending.leave_loop(member)
                 raise
-            is_skipped = member.step == step_before and member.last_recovery is recovery_before and not member.has_left
+            has_updated = member.step != step_before or (is_repeated and not member.body.is_before_update)
+            member.body.end()
+            is_skipped = not (has_updated or member.has_left) and member.last_recovery is recovery_before
             if is_skipped and was_skipped:
                 raise ConfigError("attempt", f"step {member.step + 1}", NO_STEP)
             was_skipped = is_skipped
@@ -97,6 +103,9 @@ def finish_step(member: Member) -> None:
 
     Raises PeerLost or Damaged only before the commit.
     """
+    member.body.reach_update()
+    if member.body.is_repeating:
+        return
     member.engine.reduce()
     member.engine.update()
     commit_step(member)

@@ -38,6 +38,12 @@ PROCESS_GROUP = Patch(
     switch="None; it acts only when a script makes a device mesh or shards a model.",
 )
 
+ONE_ENGINE = (
+    "trains either layers (pipeline, shard, attempts) or a loop of your own (keep, steps): use one of them. A pipeline "
+    "keeps the script's variables without job.keep. In place of job.save and job.on_main inside its loop, write "
+    "`if job.is_main:`; a failure there repeats that code"
+)
+
 Kind = TypeVar("Kind", "ReplicatedEngine", "PipelineEngine", "ShardedEngine")
 
 
@@ -155,6 +161,5 @@ def engine_of(member: Member, kind: type[Kind]) -> Kind:
     if not isinstance(member.engine, kind) and member.engine.gives_way():
         member.engine = kind(member)
     if not isinstance(member.engine, kind):
-        why = "trains either layers (pipeline, shard, attempts) or a loop of your own (keep, steps): use one of them"
-        raise ConfigError("job", type(member.engine).__name__, why)
+        raise ConfigError("job", type(member.engine).__name__, ONE_ENGINE)
     return member.engine

@@ -19,15 +19,16 @@ MISHAP = re.compile(
     "as under torchrun|lack(?! what the steps)|goes on without|new worker has failed|diverged|only one rank|exception,"
 )
 CALLS_MAX = 30_000  # and returns
+EVERY_KILL_HITS = {"ELASWAVE_SETTINGS": "--elasticity.min_workers=3 --snapshot.copies=2"}  # a pipeline then waits
 OF_PROCESS = re.compile(r"runtime|per_second|/|^(run|attempt)$")  # times, paths and names
 
 pytestmark = pytest.mark.timeout(3 * TIMEOUT_S)
 
 
-def run(case: dict, folder: Path, status=0, **variables: str) -> str:
+def run(case: dict, folder: Path, status=0, restarts=100, **variables: str) -> str:
     case = {"is_sharded": False, "accumulation": 1, "kills": [], "how": "kill"} | case
     variables |= {"CASE": json.dumps(case), "ELASWAVE_FORK_SERVER": "1"}
-    options = {"timeout_s": TIMEOUT_S, "launcher": warm.TORCHRUN_FRAMEWORKS, "status": status}
+    options = {"timeout_s": TIMEOUT_S, "launcher": warm.TORCHRUN_FRAMEWORKS, "status": status, "restarts": restarts}
     output = run_to_end(folder, case["workers"], [SCRIPT], variables, **options)
     story = f"{folder.name}: {case}\n{output}"
     assert status == 1 or not MISHAP.search(story), story
@@ -96,14 +97,41 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
     assert histories_in(tmp_path / "resumed") == histories_in(tmp_path / "healthy") != [], story
 
 
+@pytest.mark.parametrize("has_setup", [True, slow(False)])
+def test_a_pipelines_script_leaves_the_same_files_whoever_dies_in_its_own_code(has_setup, tmp_path):
+    case = {"framework": "pipeline", "workers": 3, "has_setup": has_setup}
+    kills = [(2, "batch", 1), (4, "save", 0), (5, "row", 0), (8, "evaluation", 2), (10, "row", 1), (12, "row", 0)]
+    kills = [(*kill, 0) for kill in (*kills, (12, "end", 0))]
+    run(case, tmp_path / "healthy")
+    story = run(case | {"kills": kills}, tmp_path / "killed", **EVERY_KILL_HITS)
+    assert "goes back" not in story, story
+    check_files(tmp_path, story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_setup", [True, False])
+@pytest.mark.parametrize("kill", [(4, "save"), (12, "row"), (12, "end")])
+@pytest.mark.draw(2)
+def test_without_a_replacement_a_survivor_does_the_work_of_a_pipelines_main_worker(kill, has_setup, tmp_path):
+    case = {"framework": "pipeline", "workers": 2, "has_setup": has_setup}
+    run(case, tmp_path / "healthy")
+    check_files(tmp_path, run(case | {"kills": [(*kill, 0, 0)]}, tmp_path / "killed", restarts=0))
+
+
+@pytest.mark.slow
+def test_a_pipeline_fails_if_its_main_worker_dies_after_the_jobs_block(tmp_path):
+    case = {"framework": "pipeline", "workers": 2, "has_setup": False, "kills": [(12, "after", 0, 0)]}
+    assert "save inside the block of `with ew.join() as job:`" in run(case, tmp_path / "killed", status=1)
+
+
 @pytest.mark.slow
 @pytest.mark.draw(1, each="program", always=["accelerate-1", "trainer fsdp-3"])
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.parametrize("program", ["trainer", "lightning", "accelerate", "own_loop", "trainer fsdp"])
+@pytest.mark.parametrize("program", ["pipeline", "lightning", "accelerate", "own_loop", "trainer fsdp"])
 def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
     """A moment is a number of calls behind a place, so it may lie in any code. Half of the ranks' kills hit rank 0."""
     draw = random.Random(f"{program} {seed}")
-    workers = 3 if program == "own_loop" else 2 + seed % 2  # its steps are so short that two kills may overlap
+    workers = 3 if program in ("own_loop", "pipeline") else 2 + seed % 2  # with such short steps, kills may overlap
     case = {"framework": program.split()[0], "is_sharded": "fsdp" in program, "workers": workers}
     late = "save" if program == "accelerate" else "evaluation"
     places = [(1, "batch"), (4, draw.choice(["batch", "evaluation"])), (8, late), (12, "batch")]
@@ -112,7 +140,8 @@ def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
     standbys = seed // 2 % 2
     kills += standbys * [(0, "standby", True, draw.randrange(CALLS_MAX))]
     run(case, tmp_path / "healthy")
-    check_files(tmp_path, run(case | {"kills": kills}, tmp_path / "killed", ELASWAVE_SPARES=str(standbys)))
+    variables = {"ELASWAVE_SPARES": str(standbys)} | (EVERY_KILL_HITS if program == "pipeline" else {})
+    check_files(tmp_path, run(case | {"kills": kills}, tmp_path / "killed", **variables))
 
 
 @pytest.mark.slow

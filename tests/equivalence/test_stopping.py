@@ -23,7 +23,7 @@ def command(how: str, *settings: str) -> Sequence[str]:
 
 
 def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):
-    """All leave after step 3, which is saved; the next start goes on from there, and one rank alone leaves."""
+    """All leave after step 3, which is saved; the next start decides there anew, and one rank alone leaves."""
     job.hurry()
     kept = ["--checkpoint.every_steps=50", "--checkpoint.resume=auto"]
     first = job.torchrun(2, command=command("all", *kept))
@@ -42,7 +42,7 @@ def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):
     shown = job.output(alone)
     assert f"resumes from {saved}" in shown
     last = shown.strip().splitlines()[-1]
-    assert re.search(r"elaswave: error: rank 1 has left the training loop after step 4, and rank 0 continues", last), (
+    assert re.search(r"elaswave: error: rank 1 has left the training loop after step 3, and rank 0 continues", last), (
         shown
     )
     assert "Traceback" not in shown

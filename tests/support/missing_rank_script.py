@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import sys
+from contextlib import nullcontext
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -211,6 +212,66 @@ def with_own_loop():
                     evaluation.log(loss=net(batch["x"]).detach())
                 history.append([evaluation["loss"], torch.rand(()).item()])
                 job.save(f"out/step {step.number}.pt", {"model": net.state_dict(), "history": history})
+
+
+def with_pipeline():
+    """It evaluates before and after updates, keeps its best model, and stops early after step 12."""
+    torch.manual_seed(0)
+    x = torch.randn(24, 4)
+    net = torch.nn.Sequential(Block(4, 4), torch.nn.Tanh(), Block(4, 1))
+    ew = import_module("elaswave")
+    sizes = ["--training.steps=99", "--training.train_batch_size=4", "--training.micro_batch_size=1"]
+    history = History()
+    of_main = []
+    best, since_best = float("inf"), 0
+    with ew.join(ew.load_config(None, [*sizes, "--parallelism.stages=2"])) as job:
+
+        def die(step, place):
+            die_once(step, place, lambda: job.rank)
+
+        def evaluate():
+            model.collect()
+            return model(x[torch.randperm(8)[:4]]).sum().item()
+
+        model = job.pipeline(net, torch.utils.data.TensorDataset(x, x[:, :1].sin()), loss=torch.nn.MSELoss())
+        optimizer = job.shard(torch.optim.AdamW(net.parameters(), lr=0.05), model)
+        Path("out").mkdir(exist_ok=True)
+        log = open("out/log.csv", "w", buffering=1) if getattr(CASE, "has_setup", True) and job.is_main else None  # noqa: SIM115
+        for attempt in job.attempts():
+            with attempt:
+                step = job.step + 1
+                history.samples += 4
+                die(step, "batch")
+                if step % 5 == 0:
+                    history.note("before", step, evaluate())
+                    if job.is_main:
+                        torch.save(model.state_dict(), f"out/before step {step}.pt")
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+                history.total += attempt.loss
+                if step % 4 == 0:
+                    die(step, "evaluation")
+                    history.note("after", step, evaluate())
+                    best, since_best = (step, 0) if step < best else (best, since_best + 1)
+                    if not since_best and job.is_main:
+                        with open("out/best.pt", "wb") as file:
+                            die(step, "save")
+                            torch.save(net.state_dict(), file)
+                die(step, "row")
+                if job.is_main:
+                    of_main.append(step)
+                    with nullcontext(log) if log else open("out/log.csv", "a") as file:
+                        print(step, attempt.loss, sep=",", file=file)
+            if since_best == 2:
+                break
+        net.load_state_dict(torch.load("out/best.pt"))
+        job.save("out/weights.pt", net.state_dict())
+        die(attempt.step, "end")
+        if job.is_main:
+            result = [job.step, job.loss, best, history.samples, history.total, history.notes, of_main]
+            torch.save([*result, net.state_dict()], "out/result.pt")
+        sys.setprofile(None)
+    die(attempt.step, "after")
 
 
 def with_lightning():

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
 MAIN_LEFT_UNDONE = "the main worker has not come to the end of the script, and no other is left to do its work"
+SAVE_IN_BLOCK = "; save inside the block of `with ew.join() as job:`, where another worker repeats that work"
 GO_BACK_S = 20.0  # how long the other workers may take to end, once one has ended to go back
 
 
@@ -230,10 +231,9 @@ class LocalWorkers:
         if decision.action is Action.DONE:
             if exit_code < 0 and worker_end.is_job_finished:  # the others have finished before this end was seen
                 self._explain_exit(rank, exit_code, report)
-                # A worker that has asked for a successor was the main worker, whose last work is now undone.
-                if successor.variables_after(rank.process.mailbox, {}):
+                if why := _why_main_work_is_undone(rank):
                     self._has_failed_after_loop = True
-                    self._give_up(rank, MAIN_LEFT_UNDONE, report)
+                    self._give_up(rank, why, report)
             self.ranks.retire(rank)
             return
         self._explain_exit(rank, exit_code, report)
@@ -277,7 +277,8 @@ class LocalWorkers:
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         """Collect the facts about the end of a rank's process from which the restart policy decides."""
-        has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
+        is_past_steps = exit_code > 0 or rank.process.mailbox.newest(Topic.MAIN_WORK_LEFT) is not None
+        has_finished_steps = is_past_steps and self.ranks.service.has_finished(rank.process.worker_id)
         return WorkerEnd(
             exit_code=exit_code,
             has_joined=rank.has_joined and (report is None or not report.lacks_state),
@@ -403,6 +404,14 @@ class LocalWorkers:
         self.ranks.logs.stop()
         self._program.close()
         write_sandbox.remove_abandoned_folders()
+
+
+def _why_main_work_is_undone(rank: Rank) -> str:
+    """Return why the job fails for a worker that has died after the job's end; empty unless it was the main one."""
+    if (is_work_left := rank.process.mailbox.newest(Topic.MAIN_WORK_LEFT)) is not None:
+        return MAIN_LEFT_UNDONE + SAVE_IN_BLOCK if is_work_left else ""
+    # Of other workers, only the main one asks for a successor.
+    return MAIN_LEFT_UNDONE if successor.variables_after(rank.process.mailbox, {}) else ""
 
 
 def _is_unfit_successor(rank: Rank, report: ExitReport) -> bool:

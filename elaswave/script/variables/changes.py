@@ -8,6 +8,7 @@ sent. All else is each worker's own, such as a time or the sum of its own losses
 import sys
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from io import IOBase
 from types import FrameType, FunctionType
 from typing import Any, NamedTuple
 
@@ -136,7 +137,7 @@ class Changes:
         roots: Roots,
         kept: Collection[int],
         device: torch.device,
-        recorder: Recorder,
+        recorder: Recorder | None,
         own_paths: Collection[str] | None = (),
         too_large: Collection[str] = (),
         *,
@@ -209,6 +210,21 @@ class Changes:
             bytes_left -= size
             changes.append(tuple(change._replace(value=state_copies.copy_state(change.value, copy_on_host))))
         return changes
+
+    def unsendable(self, roots: Roots, kept: Collection[int]) -> list[str]:
+        """Return the paths of the objects that the script has made since its first loop began, and that aren't sent.
+
+        Files and the bookkeeping of libraries are left out, and so are the parts of an object that is named.
+        """
+        assert self._baseline is not None
+        present = Values(roots, kept, self._baseline, read_max=0)
+        paths = list[str]()
+        for change in map(Change._make, _changes_of(present, present.changed())):
+            value = present.by_path[change.path]
+            is_harmless = _is_bookkeeping_of_library(change, value) or _is_local_of_framework(value)
+            if not (change.is_sent or is_harmless or isinstance(value.thing, IOBase) or within([change.path], paths)):
+                paths.append(change.path)
+        return paths
 
     def restore(
         self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder | None

@@ -133,7 +133,7 @@ def test_a_run_goes_on_as_it_has_begun(train: Any, tmp_path: Path):
         assert train(f"--checkpoint.resume={half}", "--training.denormals=flush") == 0.0
         assert all(forget_denormals(half))
         Look.seen = set()
-        assert train(f"--checkpoint.resume={half}") == 1.0
+        assert train(f"--checkpoint.resume={half}", "--elasticity.script_state=off") == 1.0  # `seen` stays new
         assert not any(zero for _, zero in Look.seen)
 
 

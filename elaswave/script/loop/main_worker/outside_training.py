@@ -89,7 +89,7 @@ class OutsideTraining:
             main_tasks.pass_point(call)
         deadline = Deadline(member.config.elasticity.collective_timeout_s)
         while True:
-            is_main = self._is_main()  # first, as a main worker leaves the job only after it has written
+            is_main = self._is_main(path.exists)  # first, as a main worker leaves the job only after it has written
             if is_main and not (path.exists() or as_successor.is_main):
                 main_tasks.pass_point(call)  # a successor of the main worker does it, if one is coming
             if path.exists():
@@ -110,12 +110,15 @@ class OutsideTraining:
         """The membership that this process has in the job between trainings; None if no training has ended yet."""
         return interim_membership() if self._member.has_finished else self._member.interim_membership
 
-    def _is_main(self) -> bool:
+    def _is_main(self, is_done: Callable[[], bool]) -> bool:
         """Return whether this worker does the main worker's work now.
 
-        A main worker that fails before the first training is started again; later it has successors.
+        A main worker that fails before the first training is started again; later it has successors. After a
+        pipeline's loop, other workers wait in here until the work `is_done`, or the main worker has failed.
         """
         member = self._member
+        if (is_main := member.body.answer_is_main(is_done)) is not None:
+            return is_main
         if (membership := self._membership) is not None:
             return main_tasks.takes_lead(membership) if membership.has_state else as_successor.is_main
         if member.engine.is_main is not None:

@@ -16,12 +16,13 @@ from elaswave.state.numerics.norm import learning_rate
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 STEPS = 8
 SIZES = (f"--training.steps={STEPS}", "--training.train_batch_size=4", "--run.progress=false")
+ONLY_OWN_STEPS = "--elasticity.script_state=off"  # or a resumed run would have the earlier rates, too
 
 
 def rates(*words: str) -> dict[int, float]:
     """Train to the end; returns the learning rate of each step."""
     found = {}
-    with ew.join(ew.load_config(None, [*SIZES, *words])) as job:
+    with ew.join(ew.load_config(None, [*SIZES, ONLY_OWN_STEPS, *words])) as job:
         data = TensorDataset(torch.ones(16, 1), torch.zeros(16, 1))
         model = job.pipeline([nn.Linear(1, 1)], data, loss=nn.MSELoss(reduction="sum"))
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=0.25), model)

@@ -1,0 +1,60 @@
+"""The interface between the core and whatever looks after a script's own code in and after a loop over attempts."""
+
+from collections.abc import Callable, Mapping
+from typing import IO
+
+
+class LoopBody:
+    """Looks after the code in a loop over attempts, and after it. This base class, for a config's job, does nothing.
+
+    Attributes:
+        is_repeating: the script runs its code for a step that is committed already, so nothing is trained.
+        is_before_update: and it has not come to the optimizer's `step()` yet.
+    """
+
+    is_repeating = False
+    is_before_update = False
+
+    def begin(self) -> None:
+        """Note that the script begins its loop."""
+
+    def settle(self) -> bool:
+        """Agree with the others on what comes next; false if members may have changed, so call it again. Collective."""
+        return True
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether this worker must get the last committed step again, as its script has not finished that step."""
+        return False
+
+    def reach_update(self) -> None:
+        """Note that the script calls the optimizer's `step()`."""
+
+    def needs_collecting(self) -> bool:
+        """Note that the script asks for all weights; false if all workers have gathered them in a recovery."""
+        return True
+
+    def answer_is_main(self, is_done: Callable[[], bool] | None = None) -> bool | None:
+        """Return whether the script is told that this is the main worker; None leaves it to the job.
+
+        After the loop, other workers wait in here until the main worker has finished, or its work `is_done`.
+        """
+        return None
+
+    def end(self, *, has_left: bool = False) -> None:
+        """Note that the script asks for the next attempt, or `has_left` its loop."""
+
+    def save_when_settled(self, save: Callable[[], None]) -> None:
+        """Call `save`, which begins a checkpoint of the last step, when all workers have finished that step's code."""
+        save()
+
+    def files(self) -> Mapping[str, Callable[[IO[bytes]], object]]:
+        """Return further files of a checkpoint, by name, as functions that write them."""
+        return {}
+
+    def end_training(self) -> bool:
+        """Note that all have finished their steps, and return whether the job ends with that."""
+        return True
+
+    def end_job(self, *, has_failed: bool) -> None:
+        """Note that the script leaves the `with` block of its job."""

@@ -1,0 +1,33 @@
+"""Keeps the variables and the work of a pipeline's script through failures. A config's job doesn't load this.
+
+The body of the loop over attempts runs at least once for each step, and counts exactly once:
+
+    for attempt in job.attempts():
+        with attempt:
+            model.forward_backward(attempt.micro_batches)
+            optimizer.step()    <- a snapshot of the variables; the step is committed
+            evaluate_and_save()
+                                <- a snapshot; all workers meet; a checkpoint begins; members change
+    save()                      <- the job stays open until the main worker leaves the job's `with` block
+
+After a recovery, a worker whose block was cut short goes back to a snapshot, and gets that step again. So does the next
+main worker, if the last one has not come to the meeting. A committed step is not trained again. If the worker that must
+repeat code has left its loop, all workers restart from a checkpoint that is one body behind.
+
+What a script must know:
+
+- A new worker gets numbers, texts, containers, tensors, random generators and the attributes of the script's objects.
+  It doesn't get new objects or the position of an iterator; these are named after 1, 2, 4, 8 ... steps. Nor does it get
+  the count of `enumerate`, or changes of the dataset or of the model's attributes.
+- Changed tensors beyond 16 MB are sent, but not set back, so a repeated body changes them twice. They are named, too.
+- In a repeated body, `forward_backward` returns 0, and the code before `step()` sees the weights after the step. So
+  `job.is_main` is false there, and `step()` restores the values of the first run.
+- After the loop, other workers wait in `job.is_main` until the main worker has left the job's `with` block, for up to
+  half of `elasticity.collective_timeout_s`.
+- A run that resumes after a `break` repeats the last body, and so decides anew.
+- With `elasticity.script_state=off` or `explicit`, nothing is sent or repeated.
+
+Read next:
+- `body` has the meetings, and what follows a recovery. `progress` decides there.
+- `variables` has the snapshots, and gives them to new workers and checkpoints.
+"""

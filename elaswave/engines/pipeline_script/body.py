@@ -1,0 +1,445 @@
+"""Runs the body of a script's loop to its end for every committed step, and so the code after that loop."""
+
+import atexit
+import math
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from types import TracebackType
+from typing import IO, Any, Self
+
+import torch
+from torch import nn
+
+from elaswave.base import omissions
+from elaswave.base.log import worker_log
+from elaswave.core import ending
+from elaswave.core.collective_backend import gather_json
+from elaswave.core.loop_body import LoopBody
+from elaswave.core.main_worker import restart_with_main_worker, try_restart
+from elaswave.core.member import Member
+from elaswave.core.recovery import Recovery, recover
+from elaswave.core.shared_reads import read_once
+from elaswave.core.step import change_members, exchange_reports
+from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_progress, wait_alone
+from elaswave.engines.pipeline.engine import PipelineEngine
+from elaswave.engines.pipeline.handles import Attempt
+from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
+from elaswave.engines.pipeline_script.variables import REMEDY, Place, Variables
+from elaswave.errors import LaunchError, PeerLost
+from elaswave.launch import mailbox
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.node_client import NodeClient
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.objects import attributes_of, set_attribute
+from elaswave.state import states
+
+VARIABLES_FILE = "variables.pt"  # in a checkpoint
+NOT_STORED = "the checkpoint lacks the script's own variables, so a resumed run begins with their first values"
+NOT_READ = "the script's own variables can't be read from the checkpoint, so they have their first values"
+LOST = "all workers that had the script's own variables have failed, so these have their first values again"
+STORED_ANSWER = (
+    "the new main worker has repeated step {step}, and may have left its work out: ask for job.is_main again after "
+    "the optimizer's step()"
+)
+
+
+def main_id(member: Member) -> str:
+    """Return the id of the main worker; it is no member while its successor is on the way."""
+    view = member.entered_view
+    return view.main or view.members[0].worker_id
+
+
+def _main_values_for(state: dict[str, Any], source: Progress) -> dict[str, Any]:
+    """Return a `MainValues.state` for a process that also gets the variables of the worker `source`.
+
+    If that was the main worker, its variables have these values, so none is marked as still to be set.
+    """
+    return state | {"paths": []} if state and source.was_main else state
+
+
+class ScriptEnd(LoopBody):
+    """Makes the job fail if its main worker dies after the job has ended, and before the script has."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+
+    def end_training(self) -> bool:
+        if main_id(self._member) == self._member.client.worker_id:
+            mailbox.post(mailbox.Topic.MAIN_WORK_LEFT, True)
+            atexit.register(mailbox.post, mailbox.Topic.MAIN_WORK_LEFT, False)
+        return True
+
+
+class ScriptBody(ScriptEnd):
+    """One worker's account of the bodies that its script has run."""
+
+    _variables: Variables
+
+    def __init__(self, engine: PipelineEngine, given: Iterable[object]) -> None:
+        """`given` are the script's objects that belong to the job, such as its model and its data."""
+        super().__init__(engine.member)
+        self._engine = engine
+        self._given = [*given]
+        self._progress = Progress()
+        self._recovery: Recovery | None = None  # the last one after which the workers have compared their progress
+        self._wait_for_main = ReplacementWait(engine.member, engine.member.world)
+        self._attempt: ScriptAttempt | None = None  # that whose body is running
+        self._due_save: Callable[[], None] | None = None
+        self._earlier_of_main = dict[str, Any]()  # the main worker's values before the body that has left the loop
+        self._has_collected_ahead = False
+        self._may_change_members = False
+        self._has_ended = False  # the training
+        self._is_job_open = False  # after the training
+        self._left_out = ""  # why some code of the main worker has not run
+
+    def begin(self) -> None:
+        layers = chain.from_iterable(self._engine.stage.layers.script_modules.originals.values())
+        models = [thing for thing in (*self._given, *layers) if isinstance(thing, nn.Module)]
+        parts = [part for model in models for part in (*model.modules(), *model.parameters(), *model.buffers())]
+        self._variables = Variables(self._member, {*map(id, (*self._given, *parts))})
+
+    def _note(self, **progress: Any) -> None:
+        self._progress = self._progress._replace(**progress)
+
+    @property
+    def _is_main(self) -> bool:
+        return not self._member.lacks_main_setup and main_id(self._member) == self._member.client.worker_id
+
+    # -- a body ------------------------------------------------------------------------------------------------
+
+    def make_attempt(self) -> Attempt:
+        self._variables.of_main.begin_step()
+        self.is_repeating = self.is_before_update = self.is_owed
+        self._attempt = ScriptAttempt(self._engine, is_repeated=self.is_repeating)
+        return self._attempt
+
+    @property
+    def is_owed(self) -> bool:
+        return self._progress.done < self._member.step and not (self._progress.left_in or self._has_ended)
+
+    def reach_update(self) -> None:
+        step = self._member.step
+        if self.is_before_update:
+            self.is_before_update = False
+            self._variables.go_forward((step, Place.UPDATE))
+            self._take_over_as_main()
+        self._variables.take((step if self.is_repeating else step + 1, Place.UPDATE))
+
+    def needs_collecting(self) -> bool:
+        self._note(collects=True)
+        return not self._has_collected_ahead
+
+    def answer_is_main(self, is_done: Callable[[], bool] | None = None) -> bool | None:
+        """Return whether the script is told that this is the main worker.
+
+        In a repeated body, the answer is no until the update: the last main worker has come that far, with the weights
+        of the step before. It is also no after a block that was cut short, as that body runs again.
+        """
+        if self._progress.done == NEW:
+            return None
+        if self._has_ended:
+            patience_s = self._member.config.elasticity.collective_timeout_s / 2
+            self._await_main(0.0 if self._progress.has_passed_main else patience_s, is_done or (lambda: False))
+        elif (attempt := self._attempt) is not None:
+            attempt.lacks_answer = self.is_before_update and self._is_main and not self._progress.was_main
+            if self.is_before_update or attempt.is_cut:
+                return False
+            self._variables.of_main.note_question(is_main=self._is_main)
+        return self._is_main
+
+    def end(self, *, has_left: bool = False) -> None:
+        attempt = self._attempt
+        self._attempt = None
+        self.is_repeating = self.is_before_update = False
+        if attempt is None:
+            return
+        step = self._member.step
+        if has_left:
+            self._note(left_in=attempt.step, has_left_cut=attempt.is_cut)
+        if attempt.step == step and not attempt.is_cut:
+            self._note(done=step, done_as_main=step if self._is_main else NEW)
+            self._may_change_members = not (attempt.is_repeated or has_left)
+            self._tell_limits(step)
+            self._variables.take((step, Place.END))
+        elif has_left and not attempt.is_cut:
+            self._variables.take((step, Place.EXIT))
+        if attempt.lacks_answer:
+            worker_log.warning(STORED_ANSWER.format(step=step))
+
+    def _tell_limits(self, step: int) -> None:
+        """Name what a failure would cost, on the last worker, after 1, 2, 4, 8 ... steps of this run."""
+        member = self._member
+        may_need_them = member.size > 1 or member.checkpoints.are_on
+        is_due = (step - member.checkpoints.origin_step).bit_count() == 1 and member.index == member.size - 1
+        if may_need_them and is_due:
+            with omissions.tolerated("the script's variables are not searched for what a new worker would lack"):
+                self._variables.name_limits((step - 1, Place.END))
+
+    # -- between two bodies ------------------------------------------------------------------------------------
+
+    def save_when_settled(self, save: Callable[[], None]) -> None:
+        self._due_save = save
+
+    def settle(self) -> bool:
+        member = self._member
+        try:
+            if member.last_recovery is not self._recovery and not self._follow_recovery():
+                return False
+            if not self.is_owed and self._progress.met < member.step:
+                self._meet()
+        except PeerLost:
+            recover(member)
+            return False
+        may_change_members = self._may_change_members
+        self._may_change_members = False
+        return not (may_change_members and change_members(member))
+
+    def _meet(self) -> None:
+        """Wait until all have finished the last step's body, and learn the main worker's values. Collective."""
+        member = self._member
+        of_main = self._variables.of_main
+        if self._progress.left_in == member.step:
+            self._earlier_of_main = _main_values_for(of_main.state(), self._progress)
+        reports = gather_json(member.world(), of_main.report())
+        of_main.learn(reports[member.world().members.index(main_id(member))])
+        self._note(met=member.step)
+        self._has_collected_ahead = False
+        if self._due_save is not None:
+            self._due_save()
+            self._due_save = None
+
+    # -- after a recovery --------------------------------------------------------------------------------------
+
+    def _follow_recovery(self) -> bool:
+        """Agree on who repeats the last step's body; return False if members may have changed again. Collective."""
+        member = self._member
+        step = member.step
+        successor.setup.is_running = self._may_change_members = self._has_collected_ahead = False
+        self._due_save = None  # new workers don't know of it; the next step is saved in its place
+        workers = self._share_progress()
+        if member.lacks_main_setup:
+            restart_with_main_worker(member)
+            return False
+        if main_id(member) not in member.world().members:
+            self._await_successor()
+            return False
+        self._wait_for_main.end()
+        main = workers[member.world().members.index(main_id(member))]
+        met = max(worker.met for worker in workers)
+        if not self._left_out and (why := why_restart(workers, main, met, step)):
+            try_restart(member, why)
+            self._left_out = f"{why}. The job could not restart from its last step, so that work is left out"
+        if met < step and any(worker.collects for worker in workers):
+            self._engine.model_handle.collect()  # now, as those that have finished the body won't call it again
+            self._has_collected_ahead = True
+        self._prepare_next_body(must_repeat=self._is_main and owes_main_work(main, met, step))
+        self._recovery = member.last_recovery
+        show_progress(member)  # the script's code follows, which may take long
+        return True
+
+    def _await_successor(self) -> None:
+        """Let a worker make room for the successor of a main worker whose node is gone. Collective."""
+        member = self._member
+        exchange_reports(member, member.world(), [])
+        if not change_members(member):
+            member.lacks_main_setup = bool(self._wait_for_main.review("the main worker is gone").why_over)
+            poll_peers(member)
+
+    def _share_progress(self) -> list[Progress]:
+        """Give new workers the variables, and return how far each worker's script was before that. Collective."""
+        member = self._member
+        world = member.world()
+        self._progress = self._progress.limited_to(member.step)
+        if (self._progress.done, Place.END) not in self._variables:
+            self._note(done=NEW)
+        workers = [Progress(*row) for row in gather_json(world, self._progress)]
+        source = choose_source(workers)
+        if source is None:
+            self._begin_without_survivors()
+            return [self._progress] * world.size
+        newcomers = [index for index, worker in enumerate(workers) if worker.done == NEW]
+        if newcomers or any(worker.met < workers[source].met for worker in workers):
+            self._copy_from(source, workers[source], newcomers)
+        return workers
+
+    def _copy_from(self, source: int, progress: Progress, newcomers: list[int]) -> None:
+        """Give new workers all that the script of `source` has, and others the meeting they have missed. Collective."""
+        member = self._member
+        world = member.world()
+        variables = self._variables
+        last_point = member.step, Place.EXIT if progress.done == member.step else Place.UPDATE
+        message = None
+        if world.rank == source:
+            main_values = variables.of_main.state(), self._earlier_of_main
+            message = variables.points_up_to(last_point), *main_values, self._held_attempts(), member.loss
+        points, of_main, earlier_of_main, attempts, member.loss = states.broadcast(world, message, source)
+        variables.pass_on(world, source, newcomers, [(step, place) for step, place in points] if newcomers else [])
+        if world.rank in newcomers:
+            variables.of_main.load(_main_values_for(of_main, progress))
+            self._earlier_of_main = earlier_of_main
+            self._note(done=progress.done, collects=progress.collects)
+            is_past_loop = not (self._is_main and progress.met < member.step)
+            self._note(left_in=progress.left_in * is_past_loop)
+            for root, name, step in attempts:  # the code after the loop may read the last attempt
+                attempt = Attempt(self._engine)
+                attempt.step = step
+                set_attribute(variables.roots[root], name, attempt)
+        elif self._progress.met < progress.met:
+            variables.of_main.load(of_main)
+        self._note(met=progress.met)
+
+    def _held_attempts(self) -> list[tuple[str, str, int]]:
+        """Return the root, the name and the step of each variable that holds an attempt."""
+        held = (
+            (root, *item) for root, holder in self._variables.roots.items() for item in attributes_of(holder).items()
+        )
+        return [(root, name, value.step) for root, name, value in held if issubclass(type(value), Attempt)]
+
+    def _prepare_next_body(self, *, must_repeat: bool) -> None:
+        """Set the variables to those with which this worker's next body begins, unless it is past its loop."""
+        member = self._member
+        variables = self._variables
+        if self._progress.left_in or self._has_ended:
+            member.last_step = member.step
+        else:
+            if must_repeat and (member.step - 1, Place.END) in variables:
+                self._note(done=member.step - 1)
+            variables.go_back(start := (self._progress.done, Place.END))
+            if paths := variables.changed_for_good(start):
+                worker_log.warning(f"the repeated step may change {format_paths(paths)} twice; {REMEDY}")
+        if self.is_owed:
+            self._note(was_main=self._progress.was_main and self._is_main)  # it takes over at the update
+            return
+        self._take_over_as_main()
+        if not (self._progress.left_in or self._has_ended):
+            variables.take((member.step, Place.END))
+
+    def _take_over_as_main(self) -> None:
+        """Set the last main worker's own values if this worker follows it; a snapshot must then be taken anew."""
+        if self._is_main and not self._progress.was_main:
+            self._variables.of_main.note_question(is_main=True)
+        self._note(was_main=self._is_main)
+
+    # -- checkpoints -------------------------------------------------------------------------------------------
+
+    def files(self) -> Mapping[str, Callable[[IO[bytes]], object]]:
+        """Return the file with the variables. A resumed run repeats a body that was unfinished, or has left the loop.
+
+        So a script that has stopped early decides anew, from the same values.
+        """
+        step = self._member.step
+        has_met = self._progress.met == step
+        is_settled = has_met and self._progress.left_in != step
+        points = [(step, Place.END)] if is_settled else [(step - 1, Place.END), (step, Place.UPDATE)]
+        with omissions.tolerated(NOT_STORED):
+            snapshots = self._variables.stored([(step, int(place)) for step, place in points])
+            of_main = self._earlier_of_main
+            if is_settled or not has_met:
+                of_main = _main_values_for(self._variables.of_main.state(), self._progress)
+            state = {"snapshots": snapshots, "loss": self._member.loss, "of_main": of_main}
+            return {VARIABLES_FILE: partial(torch.save, states.storable(state))}
+        return {}
+
+    def _begin_without_survivors(self) -> None:
+        """Begin with the variables of the checkpoint that the job resumes from, if it has any. Collective."""
+        member = self._member
+        world = member.world()
+        step = member.step
+        if step != member.checkpoints.origin_step and world.rank == 0:
+            worker_log.warning(LOST)
+        if state := read_once(world, self._read_variables):
+            self._variables.restore(state["snapshots"], tells=world.rank == 0)
+            self._variables.of_main.load(state["of_main"])
+            member.loss = state["loss"]
+            step -= (step, Place.END) not in self._variables
+        else:
+            self._variables.take((step, Place.END))
+        self._note(done=step, met=step)
+
+    def _read_variables(self) -> dict[str, Any]:
+        """Return what `files` has stored; empty for a checkpoint of a config or of an earlier release."""
+        checkpoints = self._member.checkpoints
+        with omissions.tolerated(NOT_READ):
+            if checkpoints.origin_step == self._member.step and (origin := checkpoints.origin) is not None:
+                with suppress(FileNotFoundError), (origin / VARIABLES_FILE).open("rb") as file:
+                    return states.from_storable(torch.load(file, weights_only=True))
+        return {}
+
+    # -- after the loop ----------------------------------------------------------------------------------------
+
+    def end_training(self) -> bool:
+        super().end_training()
+        client = self._member.client
+        self._has_ended = True
+        if isinstance(client, NodeClient) and self._member.is_in_with_block:
+            self._is_job_open = True
+            client.report_training_ended()
+        elif self._left_out:
+            worker_log.warning(self._left_out)
+        return not self._is_job_open
+
+    def _await_main(self, limit_s: float, is_done: Callable[[], bool]) -> None:
+        """Wait until the main worker has ended the job, or its work `is_done`; if it fails, go on with the next one."""
+        member = self._member
+
+        def is_over() -> bool:
+            view = member.client.newest_view
+            return view.finished or view.member(main_id(member)) is None or is_done()
+
+        while self._is_job_open and not self._is_main:
+            if not wait_alone(member, is_over, partial(poll_views, member), limit_s):
+                self._note(has_passed_main=True)
+                return
+            if member.client.newest_view.finished or is_done():
+                return
+            self._end_training_again()
+
+    def _end_training_again(self) -> None:
+        """Recover from the main worker's failure after the loop, and end the training with the next one."""
+        member = self._member
+        # The script may have loaded other weights by now, and a recovery binds the parameters anew.
+        weights = [(weight, weight.data) for weight in self._engine.stage.layers.script_modules.parameters()]
+        member.has_finished = False
+        ending.leave_loop(member, has_lost_member=True)
+        for weight, data in weights:
+            weight.data = data
+
+    def end_job(self, *, has_failed: bool) -> None:
+        if not self._is_job_open:
+            return
+        if not has_failed:
+            self._note(has_passed_main=not self._is_main)
+            self._await_main(math.inf, lambda: False)
+        self._is_job_open = False
+        self._member.client.finish()
+        if self._left_out and self._is_main:
+            self._member.error_at_loop_exit = LaunchError(self._left_out)
+
+
+class ScriptAttempt(Attempt):
+    """An attempt whose step may be committed already. Members change only after the whole body, with its `break`.
+
+    Attributes:
+        is_repeated: the step is committed, and only the script's code runs again.
+        is_cut: a failure has ended the block.
+        lacks_answer: a new main worker was told that it is none, and has not been asked since.
+    """
+
+    def __init__(self, engine: PipelineEngine, *, is_repeated: bool) -> None:
+        super().__init__(engine)
+        self.step -= is_repeated
+        self.is_repeated = is_repeated
+        self.is_cut = False
+        self.lacks_answer = False
+
+    def __enter__(self) -> Self:
+        return self if self.is_repeated else super().__enter__()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        self._engine.member.finish_line.attempted_step = 0
+        self.is_cut = error is not None and super().__exit__(kind, error, trace)
+        return self.is_cut

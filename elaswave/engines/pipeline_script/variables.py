@@ -1,0 +1,151 @@
+"""Snapshots of a script's variables: a worker goes back to them, and new workers and checkpoints get them."""
+
+import random
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from enum import IntEnum
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from elaswave.base.log import worker_log
+from elaswave.communicator.group import Group
+from elaswave.core.member import Member
+from elaswave.script.variables.changes import Changes, format_paths
+from elaswave.script.variables.main_values import MainValues
+from elaswave.script.variables.objects import roots_of_script
+from elaswave.script.variables.undo import ABSENT, Undo
+from elaswave.script.variables.values import UNSENDABLE, to_send
+
+REMEDY = "see docs/replacements.md#in-a-pipeline"
+
+
+class Place(IntEnum):
+    """Where in a step's body a snapshot is taken."""
+
+    UPDATE = 0  # at the optimizer's `step()`
+    END = 1
+    EXIT = 2  # where the script has left its loop in the next body, before that one's update
+
+
+Point = tuple[int, int]  # a step, and a `Place`
+
+
+class Variables:
+    """The variables of one worker's script, with the snapshots of its last two steps.
+
+    Attributes:
+        roots: the script's modules and running functions. These stay readable after they have returned.
+        of_main: the values that only the main worker changes.
+    """
+
+    def __init__(self, member: Member, left_out: Collection[int]) -> None:
+        """Take the baseline, when the loop begins; `left_out` has the ids of the objects that belong to the job."""
+        self._member = member
+        self._left_out = left_out
+        script_roots = roots_of_script()
+        generators = SimpleNamespace(torch=torch.default_generator, python=random.random.__self__)
+        generators.numpy = np.random.random.__self__
+        self.roots = {**script_roots, "global generators": generators}
+        self.of_main = MainValues(lambda: script_roots, lambda: left_out, tells=True)
+        self._changes = Changes(member.config.elasticity.script_state)
+        self._changes.begin(self.roots, left_out)
+        self._snapshots: dict[Point, Undo] = {}
+        self._named = set[str]()
+
+    def __contains__(self, point: Point) -> bool:
+        return point in self._snapshots
+
+    def _snapshot(self) -> Undo:
+        return Undo(self.roots, self._left_out, has_training_state=True)
+
+    def take(self, point: Point) -> None:
+        """Take a snapshot, and drop those that no rollback of one step can need."""
+        step, place = point
+        oldest = step - 1 - (place == Place.UPDATE), Place.END
+        self._snapshots = {earlier: undo for earlier, undo in self._snapshots.items() if earlier >= oldest}
+        self._snapshots[point] = self._snapshot()
+        self._snapshots[point].note_iterators()
+
+    def go_back(self, point: Point) -> None:
+        """Set the variables to those of a snapshot."""
+        self._snapshots[point].put_back()
+
+    def go_forward(self, point: Point) -> None:
+        """Set the values of a snapshot, after code that has run again with other weights than the first time.
+
+        Objects that this code has made stay, such as a file that it has opened.
+        """
+        for part, value in [*self._snapshots[point].changed_parts()] if point in self else ():
+            if value is not ABSENT and to_send(value, self._left_out) is not UNSENDABLE:
+                part.write(value)
+
+    def changed_for_good(self, point: Point) -> list[str]:
+        """Return the paths of what has changed since a snapshot, and can't be set back."""
+        undo = self._snapshots[point]
+        return [*undo.too_large(), *undo.changed_library_objects(), *undo.moved_iterators().values()]
+
+    def name_limits(self, point: Point) -> None:
+        """Log once what a new worker wouldn't get, and what a body that is repeated from a snapshot couldn't undo."""
+        limits = {
+            "a new worker or a resumed run would lack {}": self._changes.unsendable(self.roots, self._left_out),
+            "a step that a failure repeats would change {} twice": self.changed_for_good(point),
+        }
+        for text, paths in limits.items():
+            if unnamed := [path for path in paths if path not in self._named]:
+                self._named.update(unnamed)
+                worker_log.warning(f"{text.format(format_paths(unnamed))}; {REMEDY}")
+
+    @contextmanager
+    def _as_at(self, point: Point) -> Iterator[None]:
+        """Give the variables the values of a snapshot within this context."""
+        present = self._snapshot()
+        self.go_back(point)
+        try:
+            yield
+        finally:
+            present.put_back()
+
+    def points_up_to(self, last: Point) -> list[Point]:
+        """Return the points of the snapshots up to `last`, oldest first, as plain values."""
+        return sorted((step, int(place)) for step, place in self._snapshots if (step, place) <= last)
+
+    def _taking_each(self, points: Iterable[Point]) -> Iterator[Point]:
+        """Yield each point with the variables as the loop began, and take its snapshot when the caller has set them."""
+        initial = self._snapshot()
+        self._snapshots = {}
+        for point in points:
+            initial.put_back()  # what is received only tells the changes since then
+            yield point
+            self.take(point)
+
+    def pass_on(self, group: Group, source: int, newcomers: Sequence[int], points: Sequence[Point]) -> None:
+        """Give new workers the snapshots of the worker `source`, and the values of the last one. Collective."""
+        member = self._member
+
+        def compare(point: Point) -> None:
+            recorder = member.recorder if point == points[-1] else None
+            self._changes.compare(group, [source], newcomers, self.roots, self._left_out, member.device, recorder)
+
+        for point in self._taking_each(points) if group.rank in newcomers else points:
+            with self._as_at(point) if group.rank == source else nullcontext():
+                compare(point)
+
+    def stored(self, points: Sequence[Point]) -> list[Any]:
+        """Return the values of these snapshots for a checkpoint; equal values are one object, and so stored once."""
+        known = dict[tuple[str, int], Any]()  # by path and digest
+        stored = []
+        for point in points:
+            with self._as_at(point):
+                changes = self._changes.stored(self.roots, self._left_out) or ()
+            stored.append([point, [known.setdefault(change[:2], change) for change in changes]])
+        return stored
+
+    def restore(self, stored: Sequence[Any], *, tells: bool) -> None:
+        """Take the snapshots that `stored` has returned; one worker `tells` what can't be set."""
+        values = {(step, place): changes for (step, place), changes in stored}
+        for point in self._taking_each(values):
+            recorder = self._member.recorder if tells and point == max(values) else None
+            self._changes.restore(values[point], self.roots, self._left_out, recorder)

@@ -1,0 +1,122 @@
+"""A pipeline's script in one process: what a resumed run has of its variables, and what it is told."""
+
+import itertools
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import elaswave as ew
+from elaswave.engines.pipeline_script.body import VARIABLES_FILE
+from elaswave.engines.pipeline_script.progress import Progress, choose_source, why_restart
+from elaswave.errors import ConfigError
+
+pytestmark = pytest.mark.usefixtures("torch_as_before")
+
+
+class Patience:
+    def __init__(self):
+        self.since_best = 0
+
+
+def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, more=lambda job, held: None):
+    """Returns the steps whose bodies have run in this process, the last step, and the script's variables."""
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(2, 1))
+    data = TensorDataset(torch.randn(8, 2), torch.randn(8, 1))
+    settings = ["--training.steps=8", "--training.train_batch_size=2", "--run.progress=false", "--checkpoint.keep=9"]
+    settings += ["--checkpoint.every_steps=3", f"--checkpoint.folder={folder}", *words]
+    stopper, total, before, of_main, held = Patience(), torch.zeros(()), [], [], {"iterator": itertools.count()}
+    (ran := folder / "ran.txt").write_text("")
+    with ew.join(ew.load_config(None, settings)) as job:
+        model = job.pipeline(net, data, loss=nn.MSELoss())
+        optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+        for attempt in job.attempts():
+            with attempt:
+                job.member.engine.wait_saved(60)  # so that no checkpoint is skipped
+                before.append((job.step, net[0].bias.item()))
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+                total += attempt.loss + torch.rand(())
+                stopper.since_best = attempt.step - 1
+                if attempt.step == fails_in:
+                    raise ArithmeticError
+                if job.is_main:
+                    of_main.append(attempt.step)
+                    ran.write_text(f"{ran.read_text()} {attempt.step}")
+                more(job, held)
+            if stopper.since_best == patience:
+                break
+    return [*map(int, ran.read_text().split())], job.step, (total.item(), before, of_main, job.loss)
+
+
+def test_a_resumed_run_has_the_variables_and_repeats_no_step(tmp_path):
+    _, _, whole = script(tmp_path)
+    assert script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000003") == ([4, 5, 6, 7, 8], 8, whole)
+    assert script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000008") == ([], 8, whole)
+
+
+@pytest.mark.parametrize("last", [3, 4], ids=["with a checkpoint due", "between checkpoints"])
+def test_a_run_that_has_stopped_early_decides_anew_and_trains_no_step(last, tmp_path):
+    _, _, stopped = script(tmp_path, patience=last - 1)
+    assert script(tmp_path, "--checkpoint.resume=auto", patience=last - 1) == ([last], last, stopped)
+    steps, _, longer = script(tmp_path, "--checkpoint.resume=auto")
+    assert (steps, longer) == ([*range(last, 9)], script(tmp_path)[2]), "with more patience"
+
+
+def test_a_body_that_has_failed_runs_again_in_the_resumed_run(tmp_path):
+    with pytest.raises(ArithmeticError):
+        script(tmp_path, fails_in=5)
+    assert script(tmp_path, "--checkpoint.resume=auto") == ([5, 6, 7, 8], 8, script(tmp_path)[2])
+
+
+def test_a_checkpoint_without_variables_resumes(tmp_path):
+    _, _, whole = script(tmp_path)
+    (tmp_path / "step-00000006" / VARIABLES_FILE).unlink()
+    steps, _, (_, before, *_) = script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000006")
+    assert (steps, before) == ([7, 8], whole[1][6:])
+
+
+def test_what_a_failure_would_cost_is_named_once_before_any(tmp_path, capfd):
+    def more(job, held):
+        next(held["iterator"])
+        if job.step == 3:
+            held["made"] = Patience()
+
+    script(tmp_path)
+    assert "replacements.md" not in capfd.readouterr().err
+    script(tmp_path, more=more)
+    told = [line for line in capfd.readouterr().err.splitlines() if "replacements.md" in line]
+    assert len(told) == 2, told
+    assert "would change" in told[0]
+    assert "held['iterator'] twice" in told[0]
+    assert "would lack" in told[1]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [lambda job: job.keep({}), lambda job: job.save("never.pt", 1), lambda job: job.on_main(int)],
+    ids=["keep", "save", "on_main"],
+)
+def test_calls_of_an_own_loop_are_refused_with_the_way_that_works(call, tmp_path):
+    with pytest.raises(ConfigError, match=r"without job.keep.*`if job.is_main:`"):
+        script(tmp_path, more=lambda job, _: call(job))
+
+
+def test_new_workers_get_the_variables_of_the_furthest_worker_and_rather_not_the_main_ones():
+    main, other = Progress(done=4, met=3, was_main=True), Progress(done=4, met=3)
+    assert choose_source([Progress(), main, other, Progress(done=3, met=3)]) == 2
+    assert choose_source([main._replace(met=4), other]) == 0
+    assert choose_source([Progress()]) is None
+
+
+def test_all_restart_only_for_code_that_no_worker_can_repeat():
+    left = Progress(done=4, met=3, left_in=4)
+    assert not why_restart([left, Progress()], Progress(), 3, 4), "a new main worker repeats the body"
+    assert not why_restart([left], left._replace(done_as_main=4), 3, 4)
+    assert not why_restart([left], left, 4, 4)
+    assert "in step 4" in why_restart([left], left, 3, 4)
+    assert "after the loop" in why_restart([left], left._replace(has_passed_main=True), 4, 4)
+    assert "cut" in why_restart([left._replace(has_left_cut=True)], Progress(), 3, 4)
