@@ -131,11 +131,15 @@ def test_what_make_gpu_checks_holds_there(part):
 
 
 @pytest.mark.slow
-def test_held_out_figures_and_importances_of_tied_weights_are_those_of_the_cpu(there: Starter, tmp_path: Path):
+@pytest.mark.parametrize("numerics", ["exact", "compact"])
+def test_held_out_figures_and_importances_of_tied_weights_are_those_of_the_cpu(
+    there: Starter, tmp_path: Path, numerics: str
+):
     options = {"strength": 5, "task_ends": [10], "fisher_steps": 9, "per_sample": "true"}
     words = ["--optimizer.name=ewc", *(f"--optimizer.options.{key}={value}" for key, value in options.items())]
     words += ["--model.tied=true", "--training.micro_batch_size=1", "--data.held_out=19"]
     words += ["--data.evaluate_every_steps=4", "--parallelism.stages=2", "--checkpoint.save_last=true"]
+    words += [f"--training.numerics={numerics}", "--elasticity.recheck=1"]
     results = []
     for workers, setting in ((1, "--training.device=cpu"), (2, "--elasticity.collectives=nccl")):
         folder = tmp_path / str(workers)

@@ -111,3 +111,28 @@ def test_importances_of_tied_weights(starter: Starter, folder: Path) -> None:
     options = {"strength": 5, "task_ends": [3], "fisher_steps": 2, "per_sample": "true"}
     ewc = ("--optimizer.name=ewc", *(f"--optimizer.options.{key}={value}" for key, value in options.items()))
     check(starter, folder, ("--model.tied", "true", "--training.micro_batch_size=1", *ewc))
+
+
+COMPACT = ("--training.numerics=compact", "--model.tied=true", "--model.layers=6", "--elasticity.recheck=1")
+
+
+def test_compact_sums_are_set_aside_and_audited(starter: Starter, folder: Path) -> None:
+    """No worker is replaced, so layers move to workers that get the sums of their part of the step."""
+    reference = digests(history_of(starter, folder / "one", workers=1, overrides=COMPACT))
+    faults = fault([3], "backward", 1, nth=5) + fault([0], "reduce", 3) + fault([1], "gather", 5)
+    overrides = (*COMPACT, "--parallelism.stages=4")
+    history = history_of(starter, folder / "grid", workers=4, overrides=overrides, faults=faults, replace=False)
+    assert digests(history) == reference
+    assert len(history.faults) == 3
+
+
+@pytest.mark.slow
+def test_replacements_keep_the_wide_sums_of_an_older_run_that_said_compact(starter: Starter, folder: Path) -> None:
+    saving = ("--checkpoint.every_steps=1", "--checkpoint.keep=9")
+    exact = digests(history_of(starter, folder / "first", workers=1, overrides=saving))
+    start = folder / "first" / folders.SUBFOLDER / "step-00000001"
+    manifest = json.loads((start / MANIFEST_FILE).read_text())
+    manifest["config"]["training"]["numerics"] = "compact"
+    (start / MANIFEST_FILE).write_text(json.dumps(manifest))
+    del exact[1]
+    check(starter, folder, ("--training.numerics=compact", f"--checkpoint.resume={start}"), exact)

@@ -21,6 +21,7 @@ MASK = (1 << 64) - 1
 WORD_BYTES = 8
 STATE = 3  # tensors of the state that `adamw` steps: weights, first and second moment
 BLOCK = 1 << 15  # elements at a time without C: copies of them as float64 fit in the second-level cache
+NARROW_BLOCK = 1 << 17  # elements at a time that are added to int32 sums
 CHUNKS = 128  # the same for sums of squares, as a number of chunks
 
 
@@ -39,7 +40,7 @@ def _numbers(values: torch.Tensor, length: int) -> tuple[int, bool]:
 
 
 def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is_first: bool = False) -> float:
-    """Add float32 values, times 2**exponent, to int64 fixed-point sums with 44 fractional bits.
+    """Add float32 values, times 2**exponent, to fixed-point sums with 44 fractional bits; int32 ones wrap around.
 
     Returns the largest magnitude, nan if one is NaN; the sums are right only if it is below 128 * 2**-exponent.
     `is_first`: overwrite the sums.
@@ -49,10 +50,22 @@ def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is
     if compiled is None:
         parts = zip(values.split(BLOCK), sums.split(BLOCK), strict=True)
         return float(torch.stack([in_torch.add_fixed(*part, exponent, is_first=is_first) for part in parts]).max())
+    if sums.dtype is torch.int32:
+        return _add_narrow(values, sums.zero_() if is_first else sums, exponent)
     addresses = _address(values, torch.float32, n), _address(sums, torch.int64, n)
     add = compiled.elaswave_begin_fixed if is_first else compiled.elaswave_add_fixed
     bits = add(*addresses, n, in_torch.magic(exponent))
     return struct.unpack("f", struct.pack("I", bits))[0]
+
+
+def _add_narrow(values: torch.Tensor, sums: torch.Tensor, exponent: int) -> float:
+    """Do the work of `add_fixed` for int32 sums: round blocks to int64 in the cache, and add their low halves."""
+    wide = torch.empty(min(len(values), NARROW_BLOCK), dtype=torch.int64)
+    magnitudes = list[float]()
+    for part, target in zip(values.split(NARROW_BLOCK), sums.split(NARROW_BLOCK), strict=True):
+        magnitudes.append(add_fixed(part, wide[: len(part)], exponent, is_first=True))
+        target.add_(wide[: len(part)].int())
+    return float(np.max(magnitudes))  # unlike Python's, it keeps a NaN
 
 
 def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:

@@ -43,6 +43,7 @@ class OnlinePlanner(StragglerDetector):
         # a plan whose clocks are to be chosen, and this worker's index
         self._plan_without_clocks: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
+        self._others_sum_bytes = 0
 
     def begin(self, stage: Stage) -> None:
         """Give the planner the model's stage; only the first call, before the first plan, has an effect."""
@@ -104,19 +105,24 @@ class OnlinePlanner(StragglerDetector):
     def profile(self) -> Profile:
         """Return the planner's input: the layers' costs and sizes, the cost of a message, and the memory limit."""
         stage = self.stage
-        limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
+        limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + self._sum_bytes())
         return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
+    def _sum_bytes(self) -> int:
+        """Return the bytes of an element's sum. A newcomer learns from the others that a run keeps wider ones."""
+        return max(self._others_sum_bytes, self.stage.gradients.dtype.itemsize)
+
     def version(self) -> list[int]:
-        """Return numbers by which members find the newest measured costs, followed by the device memory known here."""
-        return [*super().version(), self._memory]
+        """Return numbers by which members find the newest costs, then the sums' width and the device's memory."""
+        return [*super().version(), self._sum_bytes(), self._memory]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
         """Give all workers the newest cost model and the smallest device memory; return whether to plan again."""
         before = self.agreed
-        memories = {memory for *_, memory in rows}
-        self._memory = min(memories)
-        changed = super().share_newest(member, [row[:-1] for row in rows]) or len(memories) > 1
+        limits = {(sum_bytes, memory) for *_, sum_bytes, memory in rows}
+        self._others_sum_bytes = max(sum_bytes for sum_bytes, _ in limits)
+        self._memory = min(memory for _, memory in limits)
+        changed = super().share_newest(member, [row[:-2] for row in rows]) or len(limits) > 1
         if self.agreed is not before:
             self.stage.layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
         return changed

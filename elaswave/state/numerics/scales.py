@@ -3,12 +3,13 @@
 If a gradient doesn't fit its scale, all workers compute the step again with another one. For the rest there are two
 rules. A loop of one's own derives every scale from the largest gradient of the last step, which its workers exchange in
 any case. In a pipeline all scales begin with 1, and change only if a gradient doesn't fit: workers know no more than
-that from the vote of the step. Either way scales are the same on any number of workers.
+that from the vote of the step. Compact sums have no bits to spare for that, so there the vote tells more, and scales
+follow the last step, too. Either way scales are the same on any number of workers.
 """
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
@@ -22,6 +23,7 @@ SMALLEST = 2.0**-22
 """The largest scaled gradient of a parameter should reach this: from here on, float32 loses nothing that matters."""
 COMPACT_BITS = 24  # fractional bits of compact sums, which are int32
 COMPACT_RANGE = 15  # bits between the bound and the smallest acceptable value of a parameter's largest gradient there
+COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest is off by more than 1 %
 ROOM_BITS = 5  # distance in bits between the bound and the gradient from which a new scale is derived
 
 
@@ -43,6 +45,17 @@ def compact_bits(num_micro_batches: int) -> int:
     """Return how many bits compact sums keep of a parameter's largest gradient in a micro-batch."""
     bound, _ = compact_limits(num_micro_batches)
     return COMPACT_BITS + exponent_for(0, bound)
+
+
+def coarse_sums_warning(num_batches: int) -> str:
+    """Return a warning if a step has so many batches that compact sums keep too few bits; otherwise an empty text."""
+    if (bits := compact_bits(num_batches)) >= COMPACT_BITS_MIN:
+        return ""
+    return (
+        f"with {num_batches} batches in a step, compact sums keep only {bits} bits of each tensor's largest "
+        "gradient, so its small gradients are rounded coarsely. Use fewer and larger batches, or "
+        "--training.numerics=exact; fast numerics need no more memory, but are not bitwise reproducible"
+    )
 
 
 def top_of(magnitude: float) -> int:
@@ -119,17 +132,25 @@ ABSENT = -(1 << 20)  # stands for the exponent of a gradient that is zero
 UNLIMITED = 1 << 20  # larger than any scale's exponent
 SQUARE = "square."
 COUNT = "changes"
+COMPACT = "compact"
 
 Exponents = Mapping[int, int]  # by index of the parameter; 0 if missing
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scales:
-    """Scales of a pipeline job, part of its state; `squares`: for squared gradients, which some steps sum instead."""
+    """Scales of a pipeline job, part of its state.
+
+    Attributes:
+        squares: for squared gradients, which some steps sum instead.
+        changes: how often a step was computed again.
+        is_compact: the sums have 32 bits. Runs that began with 0.5.0 or earlier keep 64, whatever their config says.
+    """
 
     gradients: Exponents
     squares: Exponents
     changes: int = 0
+    is_compact: bool = False
 
     def of(self, *, squared: bool) -> Exponents:
         """Return the scales' exponents by parameter index: those for squared gradients, or for plain ones."""
@@ -137,11 +158,12 @@ class Scales:
 
     def to_scalars(self) -> dict[str, int]:
         """Return the scales as named numbers to store with a state; empty if they have never changed."""
-        if not self.changes:
+        if self == FIRST:
             return {}
         gradients = {f"{SCALES_PREFIX}{index}": exponent for index, exponent in self.gradients.items()}
         squares = {f"{SCALES_PREFIX}{SQUARE}{index}": exponent for index, exponent in self.squares.items()}
-        return {**gradients, **squares, f"{SCALES_PREFIX}{COUNT}": self.changes}
+        mark = {f"{SCALES_PREFIX}{COMPACT}": 1} if self.is_compact else {}
+        return {**gradients, **squares, **mark, f"{SCALES_PREFIX}{COUNT}": self.changes}
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
@@ -152,9 +174,19 @@ class Scales:
             if name.startswith(SCALES_PREFIX)
         }
         changes = numbers.pop(COUNT, 0)
+        is_compact = bool(numbers.pop(COMPACT, 0))
         squares = {int(name.removeprefix(SQUARE)): numbers[name] for name in numbers if name.startswith(SQUARE)}
         gradients = {int(name): numbers[name] for name in numbers if not name.startswith(SQUARE)}
-        return cls(gradients=gradients, squares=squares, changes=changes)
+        return cls(gradients=gradients, squares=squares, changes=changes, is_compact=is_compact)
+
+    def bound(self, num_micro_batches: int) -> float:
+        """Return the upper bound for scaled gradients.
+
+        The kernels always round to `FRACTION_BITS` bits, so the bound of compact sums, which keep fewer, is lower.
+        """
+        if self.is_compact:
+            return math.ldexp(compact_limits(num_micro_batches)[0], COMPACT_BITS - FRACTION_BITS)
+        return bound_of(num_micro_batches)
 
     def common(self, num_parameters: int, *, squared: bool) -> int:
         """Return the lowest exponent among all parameters: the one scale with which the gradient's norm is summed.
@@ -170,7 +202,7 @@ class Scales:
 
         Args:
             tops: per parameter, `top_of` its largest gradient.
-            bound: the limit for scaled gradients; see `bound_of`.
+            bound: the limit for scaled gradients; see `Scales.bound`.
             squared: change the scales of squared gradients.
         """
         exponents = dict(self.of(squared=squared))
@@ -180,15 +212,21 @@ class Scales:
             if top == ABSENT:
                 continue
             scaled_top = top + exponents.get(index, 0)
-            if scaled_top > highest:
+            if scaled_top > highest or self.is_compact:
                 exponents[index] = exponent_for(top, bound)
             elif scaled_top <= NEAR_BITS and exponents.get(index, 0) < limit:
                 exponents[index] = min(SMALL_BITS - top, limit)
+        return replace(self._with(exponents, squared=squared), changes=self.changes + 1)
+
+    def shifted(self, shifts: Exponents, *, squared: bool) -> "Scales":
+        """Return the scales with `shifts` added to their exponents; see `decode_shifts`."""
+        exponents = self.of(squared=squared)
+        moved = {index: exponents.get(index, 0) + shift for index, shift in shifts.items()}
+        return self._with({**exponents, **moved}, squared=squared)
+
+    def _with(self, exponents: Exponents, *, squared: bool) -> "Scales":
         exponents = {index: exponent for index, exponent in exponents.items() if exponent}
-        changes = self.changes + 1
-        if squared:
-            return Scales(gradients=self.gradients, squares=exponents, changes=changes)
-        return Scales(gradients=exponents, squares=self.squares, changes=changes)
+        return replace(self, squares=exponents) if squared else replace(self, gradients=exponents)
 
 
 def _limit(*, quiet: bool, squared: bool) -> int:
@@ -200,6 +238,7 @@ def _limit(*, quiet: bool, squared: bool) -> int:
 
 
 FIRST = Scales(gradients={}, squares={})  # the scales at the start of every job: all are 1
+FIRST_COMPACT = replace(FIRST, is_compact=True)
 
 COUNTS = 2  # integers in a vote that concern all parameters; each parameter has another one
 ENOUGH = 1 << 32
@@ -232,6 +271,31 @@ def decode(total: Sequence[int], exponents: Exponents, *, squared: bool) -> tupl
     limit = _limit(quiet=not total[1], squared=squared)
     small = [index for index, number in enumerate(total[COUNTS:]) if 0 < number < ENOUGH]
     return total[0] > 0, any(exponents.get(index, 0) < limit for index in small)
+
+
+FITTING_SHIFTS = range(-ROOM_BITS, COMPACT_RANGE - ROOM_BITS + 1)
+"""A gradient fits its compact sum if the best scale for it is so many bits above the present one."""
+COUNTED_SHIFTS = range(FITTING_SHIFTS.start - 1, FITTING_SHIFTS.stop + 3)  # four 16-bit counters fill an integer
+
+
+def encode_shifts(largest: Mapping[int, float], exponents: Exponents, bound: float, num_parameters: int) -> np.ndarray:
+    """Encode how far the scales of compact sums are from the best for a worker's gradients, for a sum over all workers.
+
+    Each parameter has a counter for each of `COUNTED_SHIFTS`; the first and the last also count all beyond them.
+    """
+    counters = np.zeros((num_parameters, len(COUNTED_SHIFTS)), np.uint16)
+    for index, magnitude in largest.items():
+        if magnitude:
+            shift = exponent_for(top_of(magnitude), bound) - exponents.get(index, 0)
+            counters[index, min(max(shift, COUNTED_SHIFTS[0]), COUNTED_SHIFTS[-1]) - COUNTED_SHIFTS.start] = 1
+    return counters.reshape(-1).view(np.int64)
+
+
+def decode_shifts(total: Sequence[int]) -> dict[int, int]:
+    """Return, by parameter with a gradient, the lowest shift in the sum of all workers' results of `encode_shifts`."""
+    is_counted = np.array(total, np.int64).view(np.uint16).reshape(-1, len(COUNTED_SHIFTS)) > 0
+    lowest = is_counted.argmax(1) + COUNTED_SHIFTS.start
+    return {int(index): int(lowest[index]) for index in np.flatnonzero(is_counted.any(1))}
 
 
 def computes_again(too_large: bool, too_small: bool, changes: int, step: int) -> bool:

@@ -517,7 +517,7 @@ class Stage:
         table = self.layers.parameter_table
         buckets = self.weights.buckets
         return {
-            parameter: SumTarget(index, table.parameters[index].name, buckets.of_parameter(index))
+            parameter: SumTarget(index, number, table.parameters[index].name, buckets.of_parameter(index))
             for number in within(missing, start, stop)
             for parameter, index in self._parameters[number]
         }

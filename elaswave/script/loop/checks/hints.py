@@ -12,10 +12,9 @@ from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.script import Script
-from elaswave.state.numerics.scales import compact_bits
+from elaswave.state.numerics.scales import coarse_sums_warning
 from elaswave.state.placeholders import is_sharded
 
-COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest is off by more than 1 %
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
 UNEVEN_LANES = (
     "the stream is read in lanes, each of which starts over by itself, and {imbalance}. Samples of shorter lanes are "
@@ -86,12 +85,7 @@ class Hints:
 
     def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
         """Warn if a step has so many batches that compact gradient sums keep too few bits."""
-        if numerics is Numerics.COMPACT and (bits := compact_bits(num_batches)) < COMPACT_BITS_MIN:
-            text = (
-                f"with {num_batches} batches in a step, compact sums keep only {bits} bits of each tensor's largest "
-                "gradient, so its small gradients are rounded coarsely. Use fewer and larger batches, or "
-                "--training.numerics=exact; fast numerics need no more memory, but are not bitwise reproducible"
-            )
+        if numerics is Numerics.COMPACT and (text := coarse_sums_warning(num_batches)):
             self.tell_any_script("compact", text)
 
     def tell_of_idle_workers(self, workers: int, batches: int) -> None:

@@ -102,16 +102,19 @@ def test_inputs_that_nobody_has_scaled():
 
 
 @pytest.mark.parametrize(
-    ("sizes", "again"),
+    ("numerics", "sizes", "again"),
     [
-        ((1e8, 1e4, 1.0, 1.0), [1, 3]),
-        ((1.0, 1e-10, 1e-10, 1e-20), [2, 4]),
-        ((1e-10, 1e-10, 1e-10, 1e-10), [1]),
-        ((1e-15, 1e15, 1.0, 1e-15), [1, 2, 3, 4]),
-        ((1.0, 100.0, 0.01, 1e-4), []),
+        ("exact", (1e8, 1e4, 1.0, 1.0), [1, 3]),
+        ("exact", (1.0, 1e-10, 1e-10, 1e-20), [2, 4]),
+        ("exact", (1e-10, 1e-10, 1e-10, 1e-10), [1]),
+        ("exact", (1e-15, 1e15, 1.0, 1e-15), [1, 2, 3, 4]),
+        ("exact", (1.0, 100.0, 0.01, 1e-4), []),
+        ("compact", (1e-15, 1e15, 1.0, 1e-15), [2, 3, 4]),
+        ("compact", (1.0, 6.0, 36.0, 216.0), []),
+        ("compact", (1e3, 1e2, 1e1, 1.0), []),
     ],
 )
-def test_losses_of_any_size(sizes, again):
+def test_losses_of_any_size(numerics, sizes, again):
     x = torch.randn(STEPS * BATCH, WIDTH)
     loud = torch.tensor(sizes).repeat_interleave(BATCH)[:, None]
     y = torch.stack([x.sum(1, keepdim=True).sin(), loud], -1)
@@ -126,7 +129,7 @@ def test_losses_of_any_size(sizes, again):
 
     sizes = (*sizes, 1.0)
     wanted = plainly(layers, x, y, loss, 0.1, sizes)
-    assert trained(layers, x, y, summed, 0.1, sizes) == again
+    assert trained(layers, x, y, summed, 0.1, sizes, numerics=numerics) == again
     check(layers, made(), wanted)
 
 

@@ -77,7 +77,7 @@ def test_no_elements():
 def test_adding_nothing_leaves_its_neighbour_alone(numerics):
     accumulator = Accumulator(4, numerics=numerics)
     for part in (torch.ones(2), torch.empty(0)):
-        accumulator.add(part, 1)
+        accumulator.add(part, 1, -20)
     assert accumulator.buffer.sign().tolist() == [0, 1, 1, 0]
 
 
