@@ -57,6 +57,12 @@ def plain_layers(pipe: Any, first: type = nn.Embedding) -> list[Any]:
     return [pipe.LayerSpec(first, VOCABULARY, WIDTH), hidden, torch.tanh, pipe.LayerSpec(nn.Linear, WIDTH, VOCABULARY)]
 
 
+def in_tuples(pipe: Any) -> list[Any]:
+    """Input, output and what crosses DeepSpeed's cut are tuples of one tensor."""
+    first, *_, last = plain_layers(pipe)
+    return [lambda x: x[0], first, lambda x: (x,), lambda x: x[0].tanh(), last, lambda x: (x,)]
+
+
 def tied_by_property(pipe: Any) -> list[Any]:
     tie = {"tied_weight_attr": "words_weight"}
     head = pipe.TiedLayerSpec("words", Words, forward_fn=lambda module, x: x @ module.words_weight.T, **tie)
@@ -115,6 +121,7 @@ CASES = {
     "rows of several lengths": Case(data=Rows(lambda row, mask: (row[mask], row[mask]), padded)),
     "labels in a tuple": Case(data=Rows(lambda row, mask: (row, (row, mask.float()))), loss_fn=masked_loss),
     "inputs in a tuple": Case(lambda pipe: plain_layers(pipe, Masked), Rows(lambda row, mask: ((row, mask), row))),
+    "tuples of one": Case(in_tuples, Rows(lambda row, mask: ((row,), (row,))), lambda x, y: mean_loss(x[0], y[0])),
     "a tie by a property": Case(tied_by_property),
     "a block thrice in a stage": Case(one_block_thrice, stages=1),
     # Without ZeRO, DeepSpeed's norm in float32 covers only its first stage, and so depends on its cut.
