@@ -2,8 +2,11 @@
 
 Parameters keep their DeepSpeed names, so each can load the other's checkpoints.
 
-All uses of a tied module share all its parameters, wherever the layers are cut. DeepSpeed does so within a stage.
-Across its stages it shares only `tied_weight_attr`, which has the same result unless both use another parameter, too.
+Two of DeepSpeed's results depend on its partition. Here they are those of a single stage, wherever the layers are cut:
+
+- All uses of a tied module share all its parameters. Across its stages, DeepSpeed shares only `tied_weight_attr`, which
+  has the same result unless both use another parameter, too.
+- Clipping takes the norm of all gradients. In float32 without ZeRO, DeepSpeed takes only those of its first stage.
 
 DeepSpeed checks its config for every number of workers.
 """
