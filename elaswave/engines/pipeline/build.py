@@ -6,6 +6,10 @@ matrices, and all other parameters with `weight_decay` 0. With `optimizer.decay 
 `groups=`, parameters with equal options form one group, and missing options are the optimizer's defaults. The groups of
 `optimizer.groups` follow the two default ones; one without a `weight_decay` is split like them.
 
+A pattern of `optimizer.groups` must match a parameter's whole name in checkpoints; a tied weight has the name of its
+first use. A parameter is in the first group that matches, and a pattern that takes none is an error. What a group
+leaves out follows `[optimizer]`, and the schedule scales each group's rate.
+
 A run resumes with the same groups in any order. Other groups must train the same parameters, and have had equal state,
 such as step counts.
 
@@ -15,12 +19,16 @@ to a shorter run or a lower `lr`; an explicit warm-up may outlast the run.
 An optimizer may have `measures`, a function of the step's number. Where that returns true, the optimizer gets the mean
 of the squared gradients per sample, as `ewc` does at the end of each task. This needs `training.micro_batch_size = 1`.
 
+A step skips a weight that has no gradient in any micro-batch, as torch does; a gradient of zeros counts. An optimizer
+with `measures`, and a run that resumes from DeepSpeed's universal format, step such a weight with zeros instead.
+
 A parameter in no group is not trained, but counts for `training.clip_norm`.
 """
 
 import copy
 import inspect
 import os
+import re
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -246,7 +254,8 @@ def _why_unused(matches: AbstractSet[str], names: Sequence[str]) -> str:
     """Explain why a pattern with these `matches` among the trained parameters' `names` takes none of them."""
     if matches:
         return "earlier groups take all that it matches; put the narrower group first"
-    examples = dict.fromkeys([*names[:NAMES_SHOWN], *names[-NAMES_SHOWN:]])
+    kinds = list(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.)", "*", name) for name in names))  # one for all blocks
+    examples = dict.fromkeys([*kinds[:NAMES_SHOWN], *kinds[-NAMES_SHOWN:]])
     return f"matches no trained parameter; it must match a whole name, such as {', '.join(examples)}"
 
 
