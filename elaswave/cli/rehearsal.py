@@ -23,6 +23,8 @@ from elaswave.launch import bootstrap
 QUIET_S = 3.0  # after this time, a message says what the command waits for
 USER_CODE_TIMEOUT_S = 120.0  # timeout for the user's own code; after it the job starts without the result
 EXIT_TIMEOUT_S = 5.0
+READING = "reading the data of the config once, before the workers start"
+TESTING = "testing the classes of the config once, before the workers start"
 Trial = Callable[[Config], None]
 AS_IN_A_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
 
@@ -36,9 +38,9 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
         if not _is_slow(config, source):
             sources.open_source(config, source, log.warning)
     if any(_is_slow(config, source) for source in _file_sources(config)):
-        _try_out_in_child(_tokenize, config, None, say)
+        _try_out_in_child(_tokenize, config, None, lambda: say(READING))
     if names_user_code(config) or config.optimizer.groups:
-        _try_out_in_child(try_out, config, USER_CODE_TIMEOUT_S, say)
+        _try_out_in_child(try_out, config, USER_CODE_TIMEOUT_S, lambda: say(TESTING))
 
 
 def _file_sources(config: Config) -> list[Source]:
@@ -58,7 +60,7 @@ def _tokenize(config: Config) -> None:
             sources.open_source(config, source, log.warning)
 
 
-def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
+def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, say_why: Callable[[], None]) -> None:
     """Run `trial` in a new process, and raise its ConfigError. Give up silently after `patience_s`, if set."""
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe(duplex=False)
@@ -68,7 +70,7 @@ def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, sa
     error = None
     try:
         if not receiver.poll(QUIET_S):
-            say("testing the data and classes of the config once, before the workers start")
+            say_why()
         with contextlib.suppress(EOFError):  # the process has died; the workers will report the error
             error = receiver.recv() if receiver.poll(patience_s) else None
         process.join(EXIT_TIMEOUT_S)

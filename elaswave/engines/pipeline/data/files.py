@@ -70,12 +70,16 @@ def _all_files(source: str, path: Path, tell: Tell) -> list[Path]:
     """Return the files of all splits at `path`. If a file has that very name, it is no pattern."""
     if source == "tokens" and not path.exists() and Path(f"{path}.bin").exists():
         return [Path(f"{path}.bin")]  # Megatron names the prefix of its two files
-    if path.exists() or not re.search(r"[*?[]", str(path)):
-        files = _files_at(source, path, tell)
-    else:
-        matches = map(Path, sorted(glob.glob(str(path), recursive=True)))
-        files = [file for match in matches for file in _files_at(source, match, tell)]
-    if len(files) > 1 and source != "text":
+    is_pattern = not path.exists() and re.search(r"[*?[]", str(path))
+    matches = [Path(name) for name in sorted(glob.glob(str(path), recursive=True))] if is_pattern else [path]
+    files = [file for match in matches for file in _files_at(source, match)]
+    if source == "text" and (is_pattern or path.is_dir()):
+        folder = next(folder for folder in (path, *path.parents) if folder.is_dir())
+        search = find_texts(folder, set(files))
+        if search.skipped and search.texts:
+            tell(search.summary(folder))
+        files = list(search.texts)
+    elif len(files) > 1:
         files = [file for file in files if file.suffix not in INDEX_SUFFIXES and not DESCRIPTION.fullmatch(file.name)]
     if not files:
         what = {"text": "texts", "tokens": f"files that end in {', '.join(TOKEN_SUFFIXES)}"}.get(source, "files")
@@ -84,18 +88,15 @@ def _all_files(source: str, path: Path, tell: Tell) -> list[Path]:
     return list(dict.fromkeys(files))  # `**` matches a folder, and its files
 
 
-def _files_at(source: str, path: Path, tell: Tell) -> list[Path]:
-    """Return the files that a source reads below a folder; for a file, the file itself."""
+def _files_at(source: str, path: Path) -> list[Path]:
+    """Return the files that a source may read below a folder; for a file, the file itself."""
     if not path.is_dir():
         return [path]
     if source == "text":
-        search = find_texts(path)
-        if search.skipped and search.texts:
-            tell(search.summary(path))
-        return list(search.texts)
+        return list(path.rglob("*"))
     if source == "datasets" and (path / "dataset_dict.json").exists():
         splits = json.loads((path / "dataset_dict.json").read_bytes())["splits"]
-        return [file for split in splits for file in _files_at(source, path / split, tell)]
+        return [file for split in splits for file in _files_at(source, path / split)]
     if source == "datasets" and (path / "state.json").exists() and (path / "dataset_info.json").exists():
         # Other files in a folder of `save_to_disk` are caches of `map`.
         return [path / entry["filename"] for entry in json.loads((path / "state.json").read_bytes())["_data_files"]]

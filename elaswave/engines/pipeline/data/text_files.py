@@ -42,16 +42,14 @@ class Texts:
         return f"{len(self.texts)} texts; skipped: {listed or 'nothing'}{more}"
 
 
-def find_texts(path: Path) -> Texts:
-    """Find the text files below a folder, without hidden ones; for a file, the file itself."""
-    if not path.is_dir():
-        return Texts((path,), ())
+def find_texts(folder: Path, candidates: Iterable[Path] | None = None) -> Texts:
+    """Find the text files below a folder, or among some of its files, without hidden ones."""
     texts = []
     skipped = []
-    for file in sorted(path.rglob("*")):
+    for file in sorted(folder.rglob("*") if candidates is None else candidates):
         if not file.is_file():
             continue
-        if is_hidden(file, path):
+        if is_hidden(file, folder):
             skipped.append((file, "hidden"))
         elif wrapping := wrapper_format(file):
             skipped.append((file, wrapping))

@@ -48,6 +48,12 @@ def test_a_folder_without_splits_trains_all_files(tmp_path, source, names):
     assert chosen(tmp_path, source, names) == (names, [])
 
 
+def test_a_pattern_of_texts_skips_other_files_as_a_folder_does(tmp_path):
+    (tmp_path / "a.png").write_bytes(bytes(9))
+    texts = ["a.md", "b/c.md"]
+    assert chosen(tmp_path, "text", texts, "**") == (texts, ["2 texts; skipped: a.png (not a text)"])
+
+
 def test_a_pattern_has_splits_too_unless_it_names_one(tmp_path):
     names = ["test_0.bin", "test_1.bin", "train_0.bin"]
     assert chosen(tmp_path, "tokens", names, "*.bin")[0] == names[2:]
