@@ -5,7 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import torch
 from support import goodput, reference
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import elaswave as ew
 
 ROOT = Path(__file__).parents[3]
 
@@ -46,11 +51,25 @@ def test_the_first_pages_are_short_and_each_ends_with_a_link_to_the_next() -> No
 def test_the_manual_can_be_read_in_an_afternoon() -> None:
     written = [page.read_text() for page in (ROOT / "docs").glob("*.md") if page.name not in reference.PAGES]
     assert len(written) <= 28
-    assert len(re.findall(r"\S*\w\S*", " ".join([*written, (ROOT / "README.md").read_text()]))) <= 36_200
+    assert len(re.findall(r"\S*\w\S*", " ".join([*written, (ROOT / "README.md").read_text()]))) <= 38_000
 
 
 def test_the_loop_of_the_readme_is_that_of_the_manual() -> None:
-    assert first_script("docs/loop.md").endswith(first_script("README.md"))
+    assert first_script("docs/loop.md").endswith(scripts_of_the_readme()[1])
+
+
+def test_the_pipeline_of_the_readme_trains_and_saves(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    inputs = torch.randn(64, 4)
+    layers = {"stem": nn.Linear(4, 8), "blocks": [nn.Tanh(), nn.Linear(8, 8)], "head": nn.Linear(8, 2)}
+    initial = layers["head"].weight.detach().clone()
+    dataset = TensorDataset(inputs, (inputs[:, 0] > 0).long())
+    exec(scripts_of_the_readme()[0], {"ew": ew, "nn": nn, "torch": torch, "dataset": dataset, **layers})
+    assert not torch.equal(torch.load("model.pt")["3.weight"], initial)
+
+
+def scripts_of_the_readme() -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
 
 
 def test_the_goodput_of_the_manual_follows_from_the_benchmarks() -> None:

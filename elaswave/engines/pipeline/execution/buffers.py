@@ -25,7 +25,7 @@ def has_wider_buffers(layer: nn.Module, dtype: torch.dtype) -> bool:
     return any(table.dtype is not dtype for _, table in _tables_of(layer))
 
 
-def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Callable[[], object]) -> None:
+def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Callable[[], list[torch.dtype]]) -> None:
     """Cast those float32 buffers to `dtype` with which the layer would fail, or return other dtypes.
 
     `output_dtypes` calls the layer. Buffers of one name are tried together.
@@ -37,7 +37,7 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Calla
             for table, wide, narrow in tables:
                 table.data = wide if name in names else narrow
 
-    def dtypes_with(names: Container[str]) -> object:
+    def dtypes_with(names: Container[str]) -> list[torch.dtype] | None:
         keep_wide(names)
         try:
             return output_dtypes()
@@ -46,6 +46,9 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Calla
         except (RuntimeError, ValueError, TypeError, AssertionError):
             return None
 
+    with_all = dtypes_with(by_name)
+    if with_all is not None and torch.float32 not in with_all:
+        return
     expected = dtypes_with(())
     kept: list[str] = []
     for name in by_name:

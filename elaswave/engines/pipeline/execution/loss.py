@@ -308,14 +308,14 @@ class Loss:
 
         With `has_single_samples`, the divisor is the sample's own count times `samples_per_step`.
         """
-        if self._mean_checks_left:
-            self._check_not_mean(output, targets)
         if isinstance(self._loss_sum, MicroBatchMean):  # each micro-batch has the same weight, whatever its targets
             weight = self.targets_per_step / self.micro_batches_per_step
             total = self._loss_sum.mean(output, copy_to_device(targets, self._device)) * weight
             self.count = TargetCount(count_elements(targets, IGNORED), weight)
         else:
             total, self.count = self.sum_and_count(output, targets)
+        if self._mean_checks_left:  # afterwards, as a loss may use up what the layers have left in a list
+            self._check_not_mean(output, targets)
         self._output = output
         is_divided_by_own_count = self.has_single_samples and self.count.weight > 0
         self._divisor = self.count.weight * self.samples_per_step if is_divided_by_own_count else self.targets_per_step

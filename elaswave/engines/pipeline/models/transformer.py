@@ -141,7 +141,7 @@ class LayeredModel(Protocol):
     """A model that is computed layer by layer."""
 
     def layers(self) -> Sequence[nn.Module | LayerSpec]:
-        """Return the layers; each takes the output of the one before: a tensor, or a tuple of tensors."""
+        """Return the layers; each takes the output of the one before."""
         ...
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor, /) -> torch.Tensor:

@@ -51,6 +51,13 @@ def test_a_loss_in_a_list_is_refused(position, by_hook, cuts):
         loss_with_cuts(first_stage(*with_listed_loss(position, by_hook=by_hook)), *cuts)
 
 
+@pytest.mark.parametrize("by_hook", [False, True])
+def test_a_job_of_one_stage_trains_a_loss_in_a_list_from_its_first_micro_batch_on(by_hook):
+    layers, loss = with_listed_loss(0, by_hook=by_hook)
+    expected = loss(nn.Sequential(*layers)(Vectors.inputs), Vectors.targets).item()
+    assert loss_with_cuts(first_stage(layers, loss, may_be_cut=False)) == pytest.approx(expected)
+
+
 @pytest.mark.parametrize(("may_be_cut", "cuts"), [(False, ()), (True, ()), (True, (1, 2))])
 @pytest.mark.parametrize("position", [0, 2])
 def test_a_loss_in_an_attribute_is_refused_as_the_script_never_sees_it(position, may_be_cut, cuts):
