@@ -11,7 +11,8 @@ import torch
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.comparison import narrow_copy, shifted
 from elaswave.engines.pipeline.models.cutting import CutLM, next_token_loss
-from elaswave.engines.pipeline.models.huggingface import CausalLM, find_weight_files
+from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.stored_weights import find_weight_files
 from elaswave.engines.pipeline.pretrained import LoadedLM
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workloads.workload import WholeModel
@@ -63,7 +64,7 @@ def small_model(kind: str, **settings: Any) -> Any:
 
 
 def verdicts_of(kind: str, parent: Path) -> tuple[str, str]:
-    """How a script's model and a config's are cut. Asserts that the layers have the stock logits and gradients."""
+    """How a script's model and a config's are cut. Asserts that the layers have the stock weights, logits and gradients."""
     stock = small_model(kind, num_hidden_layers=DEPTH) or small_model(kind)
     if stock is None:
         return UNTRIED, UNTRIED
@@ -100,6 +101,7 @@ def _verdict(cut: Callable[[], CutLM], stock: Any) -> str:
     assert {weight.name for weight in weights} == trained, {weight.name for weight in weights} ^ trained
     for weight in weights:
         number, name = weight.uses[0]
+        assert torch.equal(whole.stack[number].get_parameter(name), stock.get_parameter(weight.name)), weight.name
         gradients = whole.stack[number].get_parameter(name).grad, stock.get_parameter(weight.name).grad
         torch.testing.assert_close(*gradients, rtol=1e-3, atol=1e-3, msg=weight.name)
     return BLOCKS if model.parts.blocks else ONE_LAYER

@@ -33,6 +33,7 @@ CHECKED_FOR = {
     "launch/restarts/agent/": "torchrun",
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     "engines/pipeline/": "pipeline",
+    "engines/pipeline/models/stored_weights": "weights",
     "engines/sharded/": "fsdp",
     "engines/deepspeed/": "deepspeed",
     "integrations/interface/launched": "accelerate",

@@ -103,9 +103,13 @@ def download_weights(model: Model) -> list[Path]:
     folder = folder_of(model)
     for form in [name for name in WEIGHT_FILES if (folder / name).is_file()] or WEIGHT_FILES:
         if file := _download_if_any(model, folder.name, form):
-            names = set(json.loads(file.read_bytes())["weight_map"].values()) if file.suffix == ".json" else {form}
-            return [_download(model, folder.name, name) for name in sorted(names)]
+            return [_download(model, folder.name, name) for name in files_of(file)]
     raise ConfigError("model.path", model.path, "has no weights for PyTorch on the Hub; name a model that has")
+
+
+def files_of(form: Path) -> list[str]:
+    """Return the names of the files with tensors for one of `WEIGHT_FILES`: itself, or those in its index."""
+    return sorted(set(json.loads(form.read_bytes())["weight_map"].values())) if form.suffix == ".json" else [form.name]
 
 
 def _download(model: Model, revision: str, name: str) -> Path:

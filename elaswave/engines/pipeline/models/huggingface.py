@@ -1,14 +1,12 @@
 """The causal language model of `transformers` that `model.path` names; a worker builds only its own layers."""
 
-import contextlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from elaswave.base.log import log
@@ -19,132 +17,11 @@ from elaswave.engines.pipeline.models import hub
 from elaswave.engines.pipeline.models.comparison import narrow_copy, separates_documents
 from elaswave.engines.pipeline.models.corrections import CorrectedModel
 from elaswave.engines.pipeline.models.cutting import MODEL_ERRORS, CutLM, ModuleLayer, PartNames, find_cuts, shell_of
+from elaswave.engines.pipeline.models.stored_weights import StoredWeights, find_weight_files, silenced
 from elaswave.engines.pipeline.models.transformer import LayerSpec, use_keyed_dropouts
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.state.checkpoint.manifests import Manifest
-
-READABLE_SUFFIXES = (".safetensors", ".bin")
-UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
-TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
-"""Prefixes of files that transformers' Trainer leaves beside the weights."""
-MAX_NAMES = 3
-REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
-
-
-def find_weight_files(folder: Path) -> list[Path]:
-    """Return the files with weights in a folder; if there are none, the model begins with random values."""
-    files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(TRAINER_FILES)]
-    readable = [path for path in files if path.suffix in READABLE_SUFFIXES]
-    if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE_SUFFIXES]):
-        why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
-        raise ConfigError("model.path", str(folder), why)
-    return readable
-
-
-class StoredWeights:
-    """A model's initial values in files, which are read by name when a layer is built.
-
-    If the files have older or merged names, transformers loads all values at once.
-    """
-
-    def __init__(self, model: Any, files: Sequence[Path]) -> None:
-        """Index a pretrained model's weight files by tensor name for lazy loading; on a mismatch, load all now."""
-        self._model = model
-        self._files = files
-        self._file_of: dict[str, Path] | None = _file_by_name(model, files)
-        self._loaded: dict[str, torch.Tensor] = {}
-        if self._file_of is None:
-            self._load()
-
-    def fill(self, module: nn.Module, name: str) -> None:
-        """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`."""
-        tensors = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
-        with torch.no_grad():
-            for key, value in self._values(tensors.keys()).items():
-                tensors[key].copy_(value)
-
-    def differ(self, name: str, other: str) -> bool:
-        """Return whether the files have both tensors, with different values. Call it before `fill`."""
-        stored = self._loaded if self._file_of is None else self._file_of
-        if name not in stored or other not in stored:
-            return False
-        values = self._loaded or self._values({name, other})
-        return not torch.equal(values[name], values[other])
-
-    def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
-        """Return the stored tensors for those of these names that the files have."""
-        if self._file_of is not None:
-            values = {}
-            for name in names & self._file_of.keys():
-                with safe_open(self._file_of[name], "pt") as stored:
-                    values[name] = stored.get_tensor(name)
-            return values
-        if not names & self._loaded.keys():  # used before, and dropped to save memory
-            self._load()
-        return {name: self._loaded.pop(name) for name in names & self._loaded.keys()}
-
-    def _load(self) -> None:
-        """Load all values through transformers; raise ConfigError if some are missing, misshapen or unexpected."""
-        folder = self._files[0].parent
-        try:
-            with _silenced():  # problems are reported once, below
-                model, loading_info = type(self._model).from_pretrained(
-                    folder,
-                    config=self._model.config,
-                    dtype=torch.float32,
-                    local_files_only=True,
-                    ignore_mismatched_sizes=True,  # reported below
-                    output_loading_info=True,
-                )
-        except Exception as error:  # transformers passes on whatever its readers raise
-            raise ConfigError("model.path", str(folder), f"weights cannot be read: {error}") from error
-        for key, problem in (
-            ("missing_keys", "the files have no values for"),
-            ("mismatched_keys", "the files have other shapes for"),
-            ("unexpected_keys", "the model has no place for"),
-        ):
-            if names := sorted(str(entry[0] if isinstance(entry, tuple) else entry) for entry in loading_info[key]):
-                more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-                why = f"{problem} {', '.join(names[:MAX_NAMES])}{more}; {REMEDY}"
-                raise ConfigError("model.path", str(folder), why)
-        self._loaded = dict(model.state_dict())
-
-
-@contextlib.contextmanager
-def _silenced() -> Iterator[None]:
-    """Turn the warnings and progress bars of transformers off in this context."""
-    from transformers.utils import logging
-
-    verbosity = logging.get_verbosity()
-    had_progress_bar = logging.is_progress_bar_enabled()
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        logging.set_verbosity(verbosity)
-        if had_progress_bar:
-            logging.enable_progress_bar()
-
-
-def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | None:
-    """Return the file that holds each value, by name; None unless the files have the model's exact names and shapes."""
-    shapes = {name: tuple(value.shape) for name, value in model.state_dict().items()}
-    file_of: dict[str, Path] = {}
-    for path in files:
-        if path.suffix != ".safetensors":
-            return None
-        try:
-            with safe_open(path, "pt") as stored:
-                for name in stored.keys():  # noqa: SIM118  not a mapping
-                    if name in file_of or shapes.get(name) != tuple(stored.get_slice(name).get_shape()):
-                        return None
-                    file_of[name] = path
-        except SafetensorError:
-            return None
-    needed = {name for name, _ in model.named_parameters()}  # shared ones only once
-    return file_of if not files or needed <= file_of.keys() else None
 
 
 def read_config(config: Model) -> Any:
@@ -174,7 +51,7 @@ def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
 
 def check_document_masking(config: Model) -> None:
     """Raise ConfigError unless `position_ids` keep packed documents apart in a narrow copy of the model."""
-    with _silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
+    with silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(0)  # all workers must come to the same verdict
         with torch.device("meta"):
             model = import_transformers().AutoModelForCausalLM.from_config(read_config(config), dtype=torch.float32)
@@ -260,7 +137,7 @@ class CausalLM(CutLM, CorrectedModel):
 
     def _compared_cut(self) -> PartNames:
         """Return the best cut with which a narrow copy of the model computes what it does whole."""
-        with _silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        with silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
             torch.default_generator.manual_seed(0)  # all workers must come to the same cut
             compared = narrow_copy(self._meta_model)
             if compared is None:

@@ -1,0 +1,170 @@
+"""Reads the weights of a model of `transformers` from its files, one layer at a time.
+
+Names and layouts in the files may differ from the model's: experts are stored one by one, or blocks in 8 bits.
+transformers converts them, as in `from_pretrained`, but gets only the tensors that the layer is made of.
+"""
+
+import contextlib
+import copy
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import safe_open
+from torch import nn
+
+from elaswave.base.grouping import grouped
+from elaswave.base.internals import WEIGHTS_INTERNALS
+from elaswave.engines.pipeline.models import hub
+from elaswave.errors import ConfigError
+
+READABLE_SUFFIXES = (".safetensors", ".bin")
+UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
+TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
+"""Prefixes of files that transformers' Trainer leaves beside the weights."""
+MAX_NAMES = 3
+REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
+
+
+def find_weight_files(folder: Path) -> list[Path]:
+    """Return the files with weights in a folder; if there are none, the model begins with random values."""
+    files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(TRAINER_FILES)]
+    readable = [path for path in files if path.suffix in READABLE_SUFFIXES]
+    if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE_SUFFIXES]):
+        why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
+        raise ConfigError("model.path", str(folder), why)
+    return readable
+
+
+class StoredWeights:
+    """A model's initial values in files. None is kept in memory."""
+
+    def __init__(self, model: Any, files: Sequence[Path]) -> None:
+        """Index the files for a model on the meta device; raise ConfigError if they don't suit it. No value is read."""
+        self._stored_as = dict[str, str]()  # for each name that has values: itself, or the name that it is tied to
+        if not files:
+            return
+        WEIGHTS_INTERNALS.check()
+        self._model = copy.deepcopy(model)  # transformers loads into it
+        self._folder = files[0].parent
+        try:
+            with silenced():
+                report = self._index(_preferred_form(files))
+        except Exception as error:  # transformers passes on whatever its readers raise
+            raise ConfigError("model.path", str(self._folder), f"weights cannot be read: {error}") from error
+        tensors = model.state_dict(keep_vars=True)
+        for tied in grouped((id(tensor), name) for name, tensor in tensors.items()).values():
+            if stored := [name for name in tied if name not in report.missing_keys]:
+                self._stored_as |= {name: name if name in stored else stored[0] for name in tied}
+        report.missing_keys -= self._stored_as.keys()
+        if self._file_of.keys() <= tensors.keys():  # an export, which has no buffers
+            report.missing_keys -= dict(model.named_buffers()).keys()
+        model._adjust_missing_and_unexpected_keys(report)
+        self._check(report)
+
+    def fill(self, module: nn.Module, name: str) -> None:
+        """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`."""
+        tensors = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
+        with torch.no_grad():
+            for key, value in self._values(tensors.keys() & self._stored_as.keys()).items():
+                tensors[key].copy_(value)
+
+    def differ(self, name: str, other: str) -> bool:
+        """Return whether the files have both tensors, with different values."""
+        if self._stored_as.get(name) == self._stored_as.get(other):
+            return False
+        return not torch.equal(*self._values({name, other}).values())
+
+    def _index(self, files: Sequence[Path]) -> Any:
+        """Note where each stored tensor is and what it becomes; return transformers' report of loading their shapes."""
+        from transformers import core_model_loading as loading
+        from transformers.conversion_mapping import get_model_conversion_mapping
+        from transformers.modeling_utils import LoadStateDictConfig, load_state_dict
+        from transformers.quantizers.auto import get_hf_quantizer
+
+        model = self._model
+        quantizer, *_ = get_hf_quantizer(model.config, None, None, True, {})
+        if quantizer is not None:
+            quantizer.quantization_config.dequantize = True  # which it does by itself only without a GPU
+        mapping = get_model_conversion_mapping(model, None, quantizer)
+        self._settings = partial(
+            LoadStateDictConfig, dtype=torch.float32, weight_mapping=mapping, hf_quantizer=quantizer
+        )
+        by_file = {path: load_state_dict(path, map_location="meta") for path in files}
+        self._file_of = {key: path for path, stored in by_file.items() for key in stored}
+        report = self._convert({key: by_file[path][key] for key, path in self._file_of.items()}, "meta")
+        renamings = [entry for entry in mapping if isinstance(entry, loading.WeightRenaming)]
+        converters = [entry for entry in mapping if isinstance(entry, loading.WeightConverter)]
+        names = model.state_dict()
+        # For each stored tensor, the first of the model's tensors that it is a part of. All are in one module.
+        self._name_of = dict[str, str]()
+        for key in self._file_of:
+            name, _ = loading.rename_source_key(key, renamings, converters, model.base_model_prefix, names)
+            self._name_of[key] = name if name in names else key
+        return report
+
+    def _check(self, report: Any) -> None:
+        """Raise ConfigError if transformers' report has tensors that are missing, misshapen or unexpected."""
+        for names, problem in (
+            (report.missing_keys, "the files have no values for"),
+            ([name for name, *_ in report.mismatched_keys], "the files have other shapes for"),
+            (report.unexpected_keys, "the model has no place for"),
+        ):
+            if names:
+                more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+                why = f"{problem} {', '.join(sorted(names)[:MAX_NAMES])}{more}; {REMEDY}"
+                raise ConfigError("model.path", str(self._folder), why)
+
+    def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
+        """Read and convert the values of these tensors, which the files have."""
+        if not names:
+            return {}
+        wanted = {self._stored_as[name] for name in names}
+        with silenced():
+            report = self._convert(self._read([key for key, name in self._name_of.items() if name in wanted]), "cpu")
+        report.missing_keys &= wanted
+        self._check(report)
+        values = self._model.state_dict()
+        self._model.to_empty(device="meta")
+        return {name: values[self._stored_as[name]] for name in names}
+
+    def _read(self, keys: Sequence[str]) -> dict[str, torch.Tensor]:
+        """Return the tensors with these names in the files. Of a pickle, which is mapped, only their pages are read."""
+        from transformers.modeling_utils import load_state_dict
+
+        stored = dict[str, torch.Tensor]()
+        for path, its_keys in grouped((self._file_of[key], key) for key in keys).items():
+            read = load_state_dict(path).__getitem__ if path.suffix == ".bin" else safe_open(path, "pt").get_tensor
+            stored |= {key: read(key) for key in its_keys}
+        return stored
+
+    def _convert(self, stored: Mapping[str, torch.Tensor], device: str) -> Any:
+        """Let transformers put what it makes of stored tensors into the model, and return its report."""
+        settings = self._settings(device_map={"": torch.device(device)})
+        return self._model._load_pretrained_model(self._model, stored, None, settings)[0]
+
+
+def _preferred_form(files: Sequence[Path]) -> Sequence[Path]:
+    """Return the files that `from_pretrained` would choose among these; all if they have other names."""
+    folder = files[0].parent
+    form = next((folder / name for name in hub.WEIGHT_FILES if (folder / name).is_file()), None)
+    return files if form is None else [folder / name for name in hub.files_of(form)]
+
+
+@contextlib.contextmanager
+def silenced() -> Iterator[None]:
+    """Turn the warnings and progress bars of transformers off in this context."""
+    from transformers.utils import logging
+
+    verbosity = logging.get_verbosity()
+    had_progress_bar = logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
+        if had_progress_bar:
+            logging.enable_progress_bar()
