@@ -274,9 +274,8 @@ class Training(Section):
     seed: int = 7
     """Seed of initialisation, data order and dropout."""
     numerics: Numerics = Numerics.EXACT
-    """How gradients are summed. `exact`: bitwise identical on any number of workers. `compact`: the same, but your own
-    loop accumulates gradients in 32 bits in place of 64, with half the GPU memory and traffic. `fast`: float32
-    accumulation, and any GPU kernels."""
+    """How gradients are summed. `exact`: bitwise identical on any number of workers. `compact`: the same, but in 32
+    bits in place of 64, with half the GPU memory and traffic. `fast`: float32 accumulation, and any GPU kernels."""
     clip_norm: Annotated[float, Field(ge=0)] = 1.0
     """Largest gradient norm of a pipeline; 0 disables clipping. A script's own optimizer is clipped only if this is
     given, or if the run that it resumes was clipped."""

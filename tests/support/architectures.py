@@ -64,7 +64,7 @@ def small_model(kind: str, **settings: Any) -> Any:
 
 
 def verdicts_of(kind: str, parent: Path) -> tuple[str, str]:
-    """How a script's model and a config's are cut. Asserts that the layers have the stock weights, logits and gradients."""
+    """How a script's model and a config's are cut. Asserts the stock weights, logits and gradients."""
     stock = small_model(kind, num_hidden_layers=DEPTH) or small_model(kind)
     if stock is None:
         return UNTRIED, UNTRIED

@@ -110,9 +110,9 @@ class ScriptParameters:
         return any(parameter.requires_grad is not before for parameter, before in self._requires_grad)
 
     def fill(self, values: Callable[[int], torch.Tensor]) -> None:
-        """Give every parameter of the script its own memory, with a copy of the `values` for its index."""
+        """Give every parameter of the script the memory of the `values` for its index."""
         for parameter, index in self._parameters.values():
-            parameter.data = values(index).clone()
+            parameter.data = values(index)
         for number in self._script_modules.modules:
             self._mark_missing(number, absent=False)
 

@@ -236,7 +236,7 @@ class Stage:
         self.bind()
 
     def hand_back(self, values: Callable[[int], torch.Tensor]) -> None:
-        """Give the script's modules copies of the trained weights; `values` returns each one by parameter index."""
+        """Give the script's modules the trained weights to keep; `values` returns each one by parameter index."""
         self.script_parameters.fill(values)
         self.script_parameters.release()
         self.weights.has_new_memory = True

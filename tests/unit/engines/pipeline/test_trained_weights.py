@@ -10,6 +10,8 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import mse_loss
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import TensorDataset
 
 from elaswave import LayerSpec
@@ -130,6 +132,42 @@ def test_weights_in_bfloat16_are_there_when_they_are_collected_and_in_the_end() 
     assert same(module.state_dict(), model.state_dict())
     assert all(parameter.dtype is torch.float32 and parameter.isfinite().all() for parameter in module.parameters())
     assert any(not torch.equal(one, one.bfloat16().float()) for one in module.parameters()), "in full precision"
+
+
+class NewMemory(TorchDispatchMode):
+    """Counts the bytes of all tensors that operations allocate."""
+
+    total = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        known = {x.untyped_storage().data_ptr() for x in tree_leaves((args, kwargs)) if isinstance(x, torch.Tensor)}
+        result = function(*args, **kwargs or {})
+        storages = [x.untyped_storage() for x in tree_leaves(result) if isinstance(x, torch.Tensor)]
+        self.total += sum(storage.nbytes() for storage in storages if storage.data_ptr() not in known)
+        return result
+
+
+@pytest.mark.parametrize(("precision", "collects"), [("bf16", False), ("bf16", True), ("fp32", False)])
+def test_the_end_makes_one_copy_of_the_model_whose_files_have_the_usual_size(
+    precision: str, collects: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory, hand_back = NewMemory(), ModelHandle.hand_back
+
+    def counted(model: ModelHandle) -> None:
+        with memory:
+            if collects:
+                model.collect()
+            hand_back(model)
+
+    def file_size(state: dict[str, torch.Tensor]) -> int:
+        torch.save(state, file := BytesIO())
+        return file.tell()
+
+    monkeypatch.setattr(ModelHandle, "hand_back", counted)
+    train(module := net(), precision=precision)
+    assert memory.total == sum(parameter.nbytes for parameter in module.parameters())
+    assert file_size(module.state_dict()) == file_size(net().state_dict())
+    assert file_size(module[0].state_dict()) == file_size(net()[0].state_dict())
 
 
 def test_layers_made_by_the_job_are_saved_and_loaded_by_the_names_of_checkpoints() -> None:

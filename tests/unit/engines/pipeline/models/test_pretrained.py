@@ -152,6 +152,17 @@ def test_what_would_train_differently_is_refused():
             train(net, data, config_of())
 
 
+def test_a_model_that_was_collected_in_the_end_saves_itself_as_before(tmp_path):
+    net = make_model("llama")
+    net.save_pretrained(tmp_path / "before")
+    train(net, make_samples(8), config_of("--training.precision=bf16"))
+    net.save_pretrained(tmp_path / "after")
+    before, after = ((tmp_path / name / "model.safetensors").read_bytes() for name in ("before", "after"))
+    assert (len(before), before == after) == (len(after), False)
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "after")
+    torch.testing.assert_close(loaded.state_dict(), net.state_dict(), rtol=0, atol=0)
+
+
 def save_tokenizer(folder):
     from tokenizers import Tokenizer, models
 

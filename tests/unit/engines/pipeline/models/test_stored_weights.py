@@ -11,6 +11,7 @@ from safetensors.torch import load_file, save_file
 from support.huggingface import save_config
 from support.lazy import Lazy, needs
 
+from elaswave.base.heap import live_instances
 from elaswave.config import Model
 from elaswave.engines.pipeline.models.huggingface import from_path
 from elaswave.errors import ConfigError
@@ -47,16 +48,14 @@ def stock_values(folder: Path) -> dict[str, torch.Tensor]:
 
 
 def check(layer: torch.nn.Module, name: str, stock: dict[str, torch.Tensor]) -> None:
-    values = dict((*layer.named_parameters(name), *layer.named_buffers(name)))
-    expected = {key: value for key, value in stock.items() if key.startswith(f"{name}.")}
-    assert expected
-    torch.testing.assert_close({key: values[key] for key in expected}, expected, rtol=0, atol=0)
+    values = dict(layer.named_parameters(name)) | {key: x for key, x in layer.named_buffers(name) if key in stock}
+    assert values
+    torch.testing.assert_close(values, {key: stock[key] for key in values}, rtol=0, atol=0)
 
 
 def bytes_of_tensors() -> int:
     gc.collect()
-    tensors = [value for value in gc.get_objects() if type(value) in (torch.Tensor, torch.nn.Parameter)]
-    return sum(tensor.numel() * tensor.itemsize for tensor in tensors if tensor.is_cpu)
+    return sum(tensor.numel() * tensor.itemsize for tensor in live_instances(torch.Tensor) if tensor.is_cpu)
 
 
 @pytest.mark.parametrize(("kind", "suffix"), [*((kind, "safetensors") for kind in KINDS), ("qwen3_moe", "bin")])
@@ -109,7 +108,9 @@ def test_a_tied_weight_may_be_stored_under_either_name_and_other_forms_are_left_
     stored["lm_head.weight"] = stored.pop("model.embed_tokens.weight")
     save_file(stored, tmp_path / "model.safetensors")
     save_file({"other": torch.ones(1)}, tmp_path / "consolidated.safetensors")
-    check(layers_in(tmp_path)["model.embed_tokens"](), "model.embed_tokens", stock_values(tmp_path))
+    stock = stock_values(tmp_path)
+    for name, build in layers_in(tmp_path).items():
+        check(build(), name, stock)
 
 
 @pytest.mark.parametrize(
