@@ -88,7 +88,7 @@ class StoredWeights:
         quantizer, *_ = get_hf_quantizer(model.config, None, None, True, {})
         if quantizer is not None:
             quantizer.quantization_config.dequantize = True  # which it does by itself only without a GPU
-        mapping = get_model_conversion_mapping(model, None, quantizer)
+        mapping: Any = get_model_conversion_mapping(model, None, quantizer)
         self._settings = partial(
             LoadStateDictConfig, dtype=torch.float32, weight_mapping=mapping, hf_quantizer=quantizer
         )
