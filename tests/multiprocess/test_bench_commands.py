@@ -90,7 +90,7 @@ def test_growth_compares_each_size_with_the_usual_one(bench):
 def test_overhead_trains_the_same_in_loops_and_in_deepspeed(bench):
     loops = [f"{name}, loop, {model}" for model in ("ResNet", "transformer") for name in ("elaswave fast", "torch DDP")]
     names = [*loops, "elaswave exact, loop, sharded transformer", "torch FSDP2, sharded transformer"]
-    names += ["torch DDP", "deepspeed ZeRO-1"]
+    names += ["torch DDP", "deepspeed ZeRO-1", "deepspeed pipeline"]
     words = f"overhead --repetitions 1 --steps 1 --config small.toml --contenders {shlex.join(names)}"
     batches = "trainers.DataLoader = lambda data, _, make=trainers.DataLoader: make(data, 2)"
     assert [*bench(words, batches)[0]] == names  # it refuses losses that differ
@@ -105,6 +105,7 @@ def test_overhead_trains_the_same_in_loops_and_in_deepspeed(bench):
         ("fsdp restart", ""),
         ("deepspeed universal", ""),
         ("deepspeed kept", ""),
+        ("deepspeed pipeline restart", "--sizes 0.1"),
     ],
 )
 def test_mttr_sees_a_contender_recover_from_a_kill(bench, contender, words):

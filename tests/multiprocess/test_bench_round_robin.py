@@ -1,22 +1,26 @@
 """Contenders of a bench are alive at once, compute one after the other, and train the same."""
 
 import argparse
+import importlib.util
 import os
 import signal
 import time
 from contextlib import ExitStack, nullcontext
-from itertools import pairwise
+from itertools import islice, pairwise
+from statistics import fmean
 from unittest.mock import Mock
 
 import pytest
 
+from elaswave.config import from_mapping
 from elaswave.errors import BenchError
 from elaswave.lab.bench import overhead
-from elaswave.lab.bench.harness.forked import START_TIMEOUT_S, run_ranks
+from elaswave.lab.bench.harness.forked import START_TIMEOUT_S, run_ranks, store
 from elaswave.lab.bench.harness.result import PROGRESS
 from elaswave.lab.bench.harness.round_robin import Contender, time_round_robin
 from elaswave.lab.bench.harness.watchdog import Usage, has_progressed, watchdog
-from elaswave.lab.bench.overhead import DDP, EXACT, FAST, NO_SNAPSHOTS, ONE_F_ONE_B, ZERO
+from elaswave.lab.bench.overhead import DDP, DEEPSPEED_PIPELINE, EXACT, FAST, NO_SNAPSHOTS, ONE_F_ONE_B, ZERO
+from elaswave.lab.bench.train import FOR_DEEPSPEED
 
 REPETITIONS = 3
 
@@ -91,7 +95,7 @@ def test_work_counts_as_progress_and_heartbeats_do_not():
 def test_a_node_waits_for_a_contender_that_starts_late(monkeypatch):
     node = Mock(return_value=nullcontext({}))
     monkeypatch.setattr(overhead.trainers, "local_node", node)
-    with overhead.contender(EXACT, overhead.workload(None), 2, in_parts=False).service():
+    with overhead.contender(EXACT, overhead.workload(None), 2, 2, in_parts=False).service():
         assert node.call_args.args[2].wait_for_workers_s > len(overhead.CONTENDERS) * START_TIMEOUT_S
 
 
@@ -113,6 +117,32 @@ def test_all_contenders_train_the_same(tmp_path):
     assert all(metrics["step_ms"].n == 1 for metrics in result.contenders.values())
     bare = result.contenders[FAST + NO_SNAPSHOTS]["snapshots_mib"].median
     assert result.contenders[EXACT]["snapshots_mib"].median > bare > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rival", [ONE_F_ONE_B, DEEPSPEED_PIPELINE])
+def test_a_rivals_pipeline_with_replicas_learns_what_ddp_learns(rival):
+    if rival == DEEPSPEED_PIPELINE and importlib.util.find_spec("deepspeed") is None:
+        pytest.skip("needs DeepSpeed")
+    model = {"layers": 2, "width": 32, "heads": 2, "sequence_length": 16}
+    training = {"train_batch_size": 8, "micro_batch_size": 1}
+    config = from_mapping(
+        {"model": model, "training": training, "parallelism": {"stages": 2}, "optimizer": {"lr": 0.01}}
+    )
+
+    def mean_losses(name, workers):
+        def train(process):
+            os.environ |= {**variables, "LOCAL_RANK": str(process.rank)}
+            steps = islice(overhead.TRAINERS[name](config, process.rank, workers), 4)
+            return [float(step["loss"]) for step in steps if step["loss"] is not None]
+
+        with store(**FOR_DEEPSPEED) as variables:
+            reported = filter(None, run_ranks(workers, train, 200))
+        return [fmean(losses) for losses in zip(*reported, strict=True)]
+
+    expected = mean_losses(DDP, 1)
+    assert expected[-1] < 0.9 * expected[0]
+    assert mean_losses(rival, 4) == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 All train the same and meet the same fault in the middle of a step, in turns. The rivals are set up to do well:
 
 - torchft is the nightly build, as the stable 0.2.0 loses the whole job in some kills.
-- the restart saves a checkpoint every step by default; DeepSpeed every tenth, as a kill then leaves a torn one.
+- restarts save a checkpoint every step by default. That counts as part of their healthy step, not as time lost.
 - the universal checkpoint is converted as soon as the job has ended; a person would take longer.
 - torchrun looks at its workers twice as often as its default.
 
@@ -75,12 +75,14 @@ from elaswave.lab.bench.parts import communicator_rebuild
 from elaswave.lab.bench.parts.communicator_rebuild import GRIDS
 from elaswave.lab.bench.parts.mttr_contenders import (
     CONTENDERS,
+    DEEPSPEED_PIPELINE,
     ELASWAVE,
     KEPT,
     LOOP,
     PIPELINE,
     RESTART,
     SHARDED,
+    STAGES,
     TORCHFT,
     TORCHFT_TUNED,
     TRAINER,
@@ -542,6 +544,11 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
         raise ConfigError("--folder", arguments.folder, "exists; name a new one, so that events do not mix")
     arguments.contenders = list(arguments.contenders or (BY_SIZE if arguments.sizes else USUAL))
     arguments.workload = workload_config(arguments.config, max(arguments.workers))
+    for workers in arguments.workers if DEEPSPEED_PIPELINE in arguments.contenders else ():
+        micro_batches = workers * arguments.batches if arguments.sizes else arguments.workload.micro_batches
+        if workers % STAGES or micro_batches % (workers // STAGES):
+            why = f"DeepSpeed needs whole pipelines of {STAGES} stages that share {micro_batches} micro-batches evenly"
+            raise ConfigError("--workers", workers, why)
 
 
 def _check_installed(contenders: Sequence[str]) -> None:

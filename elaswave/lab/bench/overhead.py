@@ -1,11 +1,12 @@
-"""Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO optimizers, 1F1B pipelines.
+"""Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO optimizers, and pipelines.
 
 All are alive at once and take turns. The first step of each must have the same loss, or the bench fails. Every rival is
 measured as it comes, and once more tuned with two settings that ElasWave makes in each worker: denormal numbers, which
 slow some processors down, are flushed to zero; and the allocator keeps the memory that a step frees.
 
-ElasWave's exact sums take eight bytes of every gradient, where rivals take four. Replicas make up for that by sharing
-the optimizer's state; a pipeline of single workers has nothing to share, and takes more memory than its rival there.
+Memory is compared as it is: snapshots and exact sums count as ours, and nothing is added to a rival's. A worker's peak
+includes its start, and some megabytes that don't grow with the model, which overstate a small model's bytes a
+parameter.
 
 Very short steps, also those of the frameworks, are timed by `growth --parts length`.
 """
@@ -37,7 +38,8 @@ from elaswave.lab.bench.harness.result import (
 from elaswave.lab.bench.harness.round_robin import BenchTrainer, Contender, time_round_robin
 from elaswave.lab.bench.harness.step_profiler import PROFILER
 from elaswave.lab.bench.train import FOR_DEEPSPEED
-from elaswave.lab.bench.workloads import fine_tuning, trainers
+from elaswave.lab.bench.workloads import fine_tuning, pipelines, trainers
+from elaswave.lab.bench.workloads.workload import layers_of
 from elaswave.state.numerics.threads import flush
 
 EXACT = "elaswave exact"
@@ -47,6 +49,7 @@ DDP = "torch DDP"
 ZERO = "torch DDP + ZeRO optimizer"
 DEEPSPEED = "deepspeed ZeRO-1"
 ONE_F_ONE_B = "torch 1F1B"
+DEEPSPEED_PIPELINE = "deepspeed pipeline"
 DDP_LOOP = "torch DDP, loop"
 LOOPS = {"ResNet": DDP_LOOP, "transformer": DDP_LOOP, **dict.fromkeys(trainers.SHARDED_MODELS, "torch FSDP2")}
 """The models that a script's own loop trains, each with its rival."""
@@ -54,7 +57,9 @@ GOALS = {EXACT: 1.1, FAST: 1.0}
 DDP_GOALS = {EXACT: 1.05, FAST: 0.97}
 """The most that a step may take, in steps of the best rival (`GOALS`) and of untuned DDP, by the prefix of our
 contender's name."""
-LORA_MEMORY_GOAL = 1.3  # in peaks of plain FSDP2, snapshots included
+MEMORY_GOAL = 1.3
+PIPELINE_MEMORY_GOAL = 1.8
+"""The most memory that a worker may take, snapshots and sums included, in peaks of the smallest rival."""
 TUNED = "tuned "
 OLD_TUNED_PREFIX = "flushing "
 """The prefix for the name of a rival that has ElasWave's process settings (`TUNED`), and an older spelling that is
@@ -62,7 +67,7 @@ still accepted."""
 KINDS: Mapping[str, tuple[str, Sequence[str]]] = {
     "data parallel": ("", (DDP,)),
     "sharded optimizer": ("", (ZERO, DEEPSPEED)),
-    "pipeline": (", stages", (ONE_F_ONE_B,)),
+    "pipeline": (", stages", (ONE_F_ONE_B, DEEPSPEED_PIPELINE)),
     **{f"loop, {model}": (f", loop, {model}", (f"{rival}, {model}",)) for model, rival in LOOPS.items()},
 }
 """By kind of training: the suffix of our contenders' names, and the rivals."""
@@ -86,10 +91,11 @@ TRAINERS: Mapping[str, Callable[[Config, int, int], Iterator[trainers.StepFigure
     DDP: trainers.ddp,
     ZERO: partial(trainers.ddp, sharded=True),
     DEEPSPEED: trainers.deepspeed_zero,
-    ONE_F_ONE_B: trainers.pipelining,
+    ONE_F_ONE_B: pipelines.torch_pipeline,
+    DEEPSPEED_PIPELINE: pipelines.deepspeed_pipeline,
 }
 """The training loops of the layer engine's rivals; each takes the config, the rank and the number of ranks."""
-PACKAGES = {DEEPSPEED: "deepspeed", TUNED + DEEPSPEED: "deepspeed"}
+PACKAGES = {how + name: "deepspeed" for name in (DEEPSPEED, DEEPSPEED_PIPELINE) for how in ("", TUNED)}
 COMMON = (
     *("--training.steps", "1000000", "--elasticity.spares", "0"),
     *("--optimizer.schedule", "constant", "--optimizer.warmup_steps", "0", "--optimizer.decay", "all"),
@@ -100,8 +106,8 @@ how long a step takes, as some processors are several times slower with numbers 
 LOSS_TOLERANCE = 1e-4  # relative; sums in another order differ by far less, other samples or other dropout by far more
 NOTES = (
     "peak_mib: per worker, beyond its imports; memory that workers share is counted once (PSS)",
-    "snapshots_mib: what of that is there to go back to: the other version of the own shard, and copies of neighbours' "
-    "shards, with room for the version on its way",
+    "snapshots_mib: what of that is held for snapshots",
+    "peak_bytes_per_parameter: the peaks of all workers together, for each parameter of the model, trained or frozen",
     f"{TUNED.strip()}: rivals that flush denormals to zero and keep freed memory, as ElasWave does",
     "sums_mib: 8 bytes for each trained weight, in loops of one's own with exact sums",
 )
@@ -115,7 +121,8 @@ NOTES_ON_PARTS = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=int_at_least(2), default=2, help="processes of each contender, also stages (default 2)")
+    add("--workers", type=int_at_least(2), default=2, help="processes of each contender (default 2)")
+    add("--stages", type=int_at_least(2), help="of the pipelines; further workers are replicas (default: --workers)")
     add("--repetitions", type=int_at_least(1), default=15, help="blocks of every contender, in turns (default 15)")
     add("--steps", type=int_at_least(1), default=2, help="steps per block (default 2)")
     add("--contenders", nargs="+", type=_normalize_name, choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
@@ -141,12 +148,15 @@ def run(arguments: argparse.Namespace) -> Result:
     if base.micro_batches % arguments.workers:
         why = f"must divide the {base.micro_batches} micro-batches of a step evenly"
         raise ConfigError("--workers", arguments.workers, why)
+    stages = arguments.stages or arguments.workers
+    if arguments.workers % stages:
+        raise ConfigError("--stages", stages, f"must divide the {arguments.workers} workers evenly")
     absent = [name for name in CONTENDERS if name in PACKAGES and importlib.util.find_spec(PACKAGES[name]) is None]
     for name in {*absent} & {*(arguments.contenders or ())}:
         raise ConfigError("--contenders", name, "is not installed: pip install '.[bench]', or name the others")
     usual = IN_PARTS if arguments.parts else [name for name in USUAL if name not in absent]
     names = arguments.contenders or usual
-    contenders = {name: contender(name, base, arguments.workers, in_parts=arguments.parts) for name in names}
+    contenders = {name: contender(name, base, arguments.workers, stages, in_parts=arguments.parts) for name in names}
     result = partial(_result, arguments, base, () if arguments.contenders else absent)
     return result(
         time_round_robin(
@@ -168,8 +178,10 @@ def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], 
         losses = {name: metrics["first_loss"][0] for name, metrics in measured.items() if _model_of(name) == model}
         if losses and max(losses.values()) - min(losses.values()) > LOSS_TOLERANCE * abs(max(losses.values())):
             raise BenchError(f"the contenders do not train the same: the losses of their first steps are {losses}")
+    measured = _with_bytes_per_parameter(measured, base, arguments.workers)
     config = {
         "workers": arguments.workers,
+        "stages": arguments.stages or arguments.workers,
         "repetitions": arguments.repetitions,
         "steps_per_block": arguments.steps,
         "training": base.training.model_dump(mode="json"),
@@ -197,11 +209,22 @@ def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], 
     return Result(
         bench="overhead",
         config=config,
-        contenders=figures(lambda metric: metric != "first_loss"),
+        contenders=figures(lambda metric: metric not in ("first_loss", "parameters")),
         ratios=ratios,
         targets=list(targets_of(measured, ratios)),
         notes=[*NOTES, *(f"{name} was left out: pip install '.[bench]'" for name in absent)],
     )
+
+
+def _with_bytes_per_parameter(measured: Measured, base: Config, workers: int) -> Measured:
+    """Add the peak of all workers for each parameter. Loops report their model's size; the others train `base`."""
+    config_parameters = sum(layers_of(base).parameter_table.unit_sizes())
+    completed = {}
+    for name, metrics in measured.items():
+        parameters = metrics["parameters"][0] if _model_of(name) else config_parameters
+        peaks = [workers * mib * 2**20 / parameters for mib in metrics["peak_mib"]]
+        completed[name] = {**metrics, "peak_bytes_per_parameter": peaks}
+    return completed
 
 
 def workload(path: str | None) -> Config:
@@ -209,7 +232,7 @@ def workload(path: str | None) -> Config:
     return load(path, [*model, *COMMON])
 
 
-def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Contender:
+def contender(name: str, base: Config, workers: int, stages: int, *, in_parts: bool) -> Contender:
     """Build the named contender for `time_round_robin`. Raises ConfigError if the config cannot be trained in this way.
 
     The name selects the trainer and the changes to the `base` config. `in_parts` also measures each part of a step.
@@ -221,8 +244,8 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
     values["training"]["numerics"] = "exact" if name.startswith(EXACT) else "fast"
     if name.endswith(NO_SNAPSHOTS):
         values["snapshot"]["copies"] = 0
-    if name.endswith(", stages"):
-        values["parallelism"] |= {"stages": workers, "schedule": "1f1b"}
+    if name in (*OURS["pipeline"], *RIVALS["pipeline"]):
+        values["parallelism"] |= {"stages": stages, "schedule": "1f1b"}
     config = from_mapping(values)
 
     def start(worker: int) -> BenchTrainer:
@@ -243,7 +266,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
         if is_ours:
             return _MeteredTrainer(trainers.GeneratorTrainer(trainers.elastic_loop(model, config, workers)), idle_bytes)
         rival = partial(trainers.plain_loop, model) if model else TRAINERS[untuned_name]
-        return _MeteredTrainer(trainers.GeneratorTrainer(rival(base, worker, workers)), idle_bytes)
+        return _MeteredTrainer(trainers.GeneratorTrainer(rival(config, worker, workers)), idle_bytes)
 
     elaswave_service = partial(trainers.node_service, f"overhead-{name}", config, workers)
     return Contender(service=elaswave_service if is_ours else partial(store, **FOR_DEEPSPEED), start=start)
@@ -284,28 +307,17 @@ def _model_of(name: str) -> str:
 def ratios_of(measured: Measured) -> dict[str, Spread]:
     """Return the step time, CPU time and peak memory of each of our contenders, relative to each of its rivals.
 
-    Memory is also compared with the rival's plus what our snapshots or exact sums take.
+    Of a contender without snapshots, only the memory is compared.
     """
     ratios: dict[str, Spread] = {}
     pairs = [(ours, rival) for kind, rivals in RIVALS.items() for rival in rivals for ours in OURS[kind]]
-    for ours, rival in ((ours, rival) for ours, rival in pairs if {ours, rival} <= measured.keys()):
-        for name, metric in ((ours, "step_ms"), (ours, "cpu_per_worker_ms"), (ours + NO_SNAPSHOTS, "peak_mib")):
-            if name in measured:
+    for ours, rival in pairs:
+        compared = [(ours, metric) for metric in ("step_ms", "cpu_per_worker_ms", "peak_mib")]
+        for name, metric in (*compared, (ours + NO_SNAPSHOTS, "peak_mib")):
+            if {name, rival} <= measured.keys():
                 values = paired_ratios(measured[name][metric], measured[rival][metric])
                 ratios[f"{name} / {rival}, {metric}"] = spread(values)
-        if _model_of(ours) in fine_tuning.MODELS:
-            peaks = paired_ratios(measured[ours]["peak_mib"], measured[rival]["peak_mib"])
-            ratios[f"{ours} / {rival}, peak_mib"] = spread(peaks)
-        extra_mib = measured[ours].get("snapshots_mib") or measured[ours]["sums_mib"]
-        allowed_mib = [peak + extra for peak, extra in zip(measured[rival]["peak_mib"], extra_mib, strict=True)]
-        ratios[memory_ratio_name(ours, rival)] = spread(paired_ratios(measured[ours]["peak_mib"], allowed_mib))
     return ratios
-
-
-def memory_ratio_name(ours: str, rival: str) -> str:
-    """Return the name of the ratio of our peak memory to the rival's plus our snapshots or exact sums."""
-    extra = "snapshots" if _model_of(ours) in ("", *trainers.SHARDED_MODELS) else "exact sums"
-    return f"{ours} / ({rival} + {extra}), peak_mib"
 
 
 def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]:
@@ -324,9 +336,9 @@ def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]
                 ratio = f"{ours} / {rival}, step_ms"
                 targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], limits[exactness]))
             smallest = best(measured, present, "peak_mib")
-            has_adapters = _model_of(ours) == fine_tuning.LORA
-            ratio = f"{ours} / {smallest}, peak_mib" if has_adapters else memory_ratio_name(ours, smallest)
-            targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], LORA_MEMORY_GOAL if has_adapters else 1.0))
+            ratio = f"{ours} / {smallest}, peak_mib"
+            memory_goal = PIPELINE_MEMORY_GOAL if kind == "pipeline" else MEMORY_GOAL
+            targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], memory_goal))
     return targets
 
 

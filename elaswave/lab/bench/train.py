@@ -57,8 +57,8 @@ class Worker:
     """One worker of a compared job, with its share of every step. It logs steps as ElasWave's jobs do.
 
     `options`: the `config`, the `folder` of logs, `rank` and `world` if these are not torchrun's, `timeout_ms` of
-    the process group, `every_steps` between checkpoints, a `pretrained` model in place of the config's, and what
-    only one of the programs looks at.
+    the process group, `every_steps` between checkpoints, a `pretrained` model in place of the config's,
+    `builds_model` as for a `Workload`, and what only one of the programs looks at.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
@@ -70,7 +70,10 @@ class Worker:
 
         self.options = options
         config = from_mapping(options["config"])
-        self.workload = FineTuning(config, options["pretrained"]) if "pretrained" in options else Workload(config)
+        if "pretrained" in options:
+            self.workload: Workload = FineTuning(config, options["pretrained"])
+        else:
+            self.workload = Workload(config, builds_model=options.get("builds_model", True))
         self.folder = Path(options["folder"])
         self.rank = int(options.get("rank", os.environ.get("RANK", "0")))
         world = int(options.get("world", os.environ.get("WORLD_SIZE", "1")))
@@ -107,17 +110,40 @@ def deepspeed(worker: Worker) -> None:
     from elaswave.lab.bench.workloads.trainers import deepspeed_engine, import_deepspeed
 
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
-    folder = worker.folder / CHECKPOINTS
-    universal = worker.options.get("universal", False)
-    engine = deepspeed_engine(worker.workload, len(worker.micro_batches), universal=universal)
-    if (folder / ("latest_universal" if universal else "latest")).exists():
-        engine.load_checkpoint(str(folder))
-    save = partial(engine.save_checkpoint, str(folder))
-    # Reusing a few tags bounds the disk space of the checkpoints.
-    for step in worker.steps(engine.global_steps, lambda step: save(tag=f"step-{step % 4}")):
+    engine = deepspeed_engine(
+        worker.workload, len(worker.micro_batches), universal=worker.options.get("universal", False)
+    )
+    for step in _deepspeed_steps(worker, engine):
         for micro_batch in worker.micro_batches:
             engine.backward(worker.workload.loss(engine, step, micro_batch))
             engine.step()
+
+
+def deepspeed_pipeline(worker: Worker) -> None:
+    """Train with DeepSpeed's own pipeline engine under torchrun, with its own checkpoints every `every_steps`."""
+    from elaswave.lab.bench.workloads.pipelines import DeepSpeedPipeline
+    from elaswave.lab.bench.workloads.trainers import import_deepspeed
+
+    import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
+    pipeline = DeepSpeedPipeline(worker.workload)
+    for step in _deepspeed_steps(worker, pipeline.engine):
+        pipeline.train(step)
+
+
+def _deepspeed_steps(worker: Worker, engine: Any) -> Iterator[int]:
+    """Load DeepSpeed's latest checkpoint, if there is one, and return the steps that remain, which save new ones."""
+    folder = worker.folder / CHECKPOINTS
+    if (folder / "latest").exists():
+        engine.load_checkpoint(str(folder))
+
+    def save(step: int) -> None:
+        tag = f"turn-{step // worker.every_steps % 2}"  # two tags in turns bound the disk space
+        # DeepSpeed would name it the latest before all ranks have written it, so that a kill could leave a torn one.
+        engine.save_checkpoint(str(folder), tag=tag, save_latest=False)
+        if worker.rank == 0:
+            write_file(folder / "latest", tag)
+
+    return worker.steps(engine.global_steps, save)
 
 
 def engine(worker: Worker) -> None:
@@ -343,6 +369,7 @@ def tied() -> None:
 
 WORKERS: Mapping[str, Callable[[Worker], None]] = {
     "deepspeed": deepspeed,
+    "deepspeed-pipeline": deepspeed_pipeline,
     "engine": engine,
     "fsdp": fsdp,
     "loop": loop,

@@ -57,6 +57,7 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     "added_cpu_per_worker_ms": "added to a worker's processor time (ms)",
     "sent_per_worker_mib": "snapshots that a worker sends in a step (MiB)",
     "peak_mib": "peak memory of a worker (MiB)",
+    "peak_bytes_per_parameter": "peak memory of all workers (bytes a parameter)",
     "snapshots_mib": "memory for snapshots (MiB)",
     "sums_mib": "memory for exact sums (MiB)",
     **{f"{part}_cpu_ms": f"{part}, processor time (ms)" for part in (*PARTS, "all")},

@@ -98,9 +98,6 @@ HANG_S = 10
 COLLECTIVE_S = 120
 """Timeouts of the process group: `HANG_S` where a worker hangs, else `COLLECTIVE_S`. Survivors learn of a hang only by
 the timeout; torch's default is 30 minutes."""
-SAVED_EVERY = 10
-"""Factor by which DeepSpeed saves more seldom than the others. It names a checkpoint the latest before all ranks have
-written it, so a kill in between leaves a torn one."""
 
 
 class RestartJob(LoggedJob):
@@ -112,10 +109,10 @@ class RestartJob(LoggedJob):
     kinds_with_replacement = (*jobs.KINDS_WITH_REPLACEMENT, FaultKind.HANG)
 
     def __init__(self, config: Config, workers: int, every_steps: int, program: str = "restart") -> None:
-        """Describe a job that saves every `every_steps` steps; DeepSpeed's interval is `SAVED_EVERY` times that."""
+        """Describe a job that saves every `every_steps` steps, without starting it."""
         super().__init__(config, workers, program)
         self._rendezvous = list[str]()
-        self._worker_options["every_steps"] = SAVED_EVERY * every_steps if program == "deepspeed" else every_steps
+        self._worker_options["every_steps"] = every_steps
 
     def start(self, processes: Processes, fault_kind: FaultKind) -> None:
         """Start the job with the nodes, rendezvous and collective timeout that the fault to be injected needs."""
@@ -221,6 +218,14 @@ class UniversalJob(RestartJob):
         return jobs.recovery_cost(commits, fault.t, slots, new_commits[-1], None)
 
 
+class DeepSpeedPipelineJob(RestartJob):
+    """DeepSpeed's own pipeline engine, with as many stages as ours has. A worker builds only its own layers."""
+
+    def __init__(self, config: Config, workers: int, every_steps: int) -> None:
+        super().__init__(_in_stages(config), workers, every_steps, "deepspeed-pipeline")
+        self._worker_options["builds_model"] = False
+
+
 def newest_tag(folder: Path) -> Path:
     checkpoints = folder / train.CHECKPOINTS
     return checkpoints / (checkpoints / "latest").read_text().strip()
@@ -308,6 +313,7 @@ SHARDED = "elaswave sharded"
 FSDP = "fsdp restart"
 UNEDITED = "elaswave unedited"
 DEEPSPEED = "deepspeed restart"
+DEEPSPEED_PIPELINE = "deepspeed pipeline restart"
 UNIVERSAL = "deepspeed universal"
 KEPT = "deepspeed kept"
 STAGES = 2
@@ -329,9 +335,9 @@ class RecoveryContender:
     others."""
 
 
-def _pipeline(config: Config, workers: int, every_steps: int) -> LoggedJob:
+def _in_stages(config: Config) -> Config:
     parallelism = config.parallelism.model_copy(update={"stages": STAGES})
-    return ElasWaveJob(config.model_copy(update={"parallelism": parallelism}), workers, "layers")
+    return config.model_copy(update={"parallelism": parallelism})
 
 
 def _trainer(config: Config, workers: int, every_steps: int) -> LoggedJob:
@@ -367,7 +373,7 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
     ),
     PIPELINE: RecoveryContender(
         description=f"the same with {STAGES} pipeline stages",
-        make=_pipeline,
+        make=lambda config, workers, _: ElasWaveJob(_in_stages(config), workers, "layers"),
         state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
     LOOP: RecoveryContender(
@@ -424,12 +430,23 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
     ),
     DEEPSPEED: RecoveryContender(
         description="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint "
-        f"from disk, which is at most {SAVED_EVERY} times --checkpoint-steps old",
+        "from disk, which is as old as that of torchrun restart",
         make=partial(RestartJob, program="deepspeed"),
         needs="deepspeed",
         baseline=KEPT,
         min_slowdown=5,
         unsupported=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
+    ),
+    DEEPSPEED_PIPELINE: RecoveryContender(
+        description=f"as {DEEPSPEED}, with DeepSpeed's own pipeline engine: {STAGES} stages, and ZeRO stage 1",
+        make=DeepSpeedPipelineJob,
+        needs="deepspeed",
+        baseline=PIPELINE,
+        unsupported={
+            **dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
+            FaultKind.HANG: "its process groups have torch's default timeout of 30 minutes",
+        },
+        state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
     UNIVERSAL: RecoveryContender(
         description="fewer workers continue: the job is ended at once, DeepSpeed converts the same checkpoint to a "

@@ -1,10 +1,9 @@
 """Workers for benches that take turns: those of ElasWave, training loops as people write them, and rivals."""
 
 import logging
-import math
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -13,14 +12,12 @@ from itertools import count
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
-from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.nn.functional import cross_entropy, relu
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import clip_grad_norm_, clip_grads_with_norm_, get_total_norm
+from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader, TensorDataset
 
 from elaswave.base.log import worker_log
@@ -30,7 +27,6 @@ from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.selection import pipeline_of
-from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench.harness.forked import connect
 from elaswave.lab.bench.harness.local_job import local_node
@@ -192,6 +188,7 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Ste
     model, loader, optimizer = _build_loop(name)
     is_sharded = isinstance(model, FSDPModule)
     parallel: Any = model if is_sharded else DistributedDataParallel(model, gradient_as_bucket_view=True)
+    num_parameters = sum(parameter.numel() for parameter in model.parameters())
     for x, y in (batch for _ in count() for n, batch in enumerate(loader) if n % world == rank):
         optimizer.zero_grad()
         PROFILER.enter(FORWARD)
@@ -201,7 +198,7 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Ste
         PROFILER.enter(OPTIMIZER)
         optimizer.step()
         PROFILER.enter(REST)
-        yield {"loss": loss.detach()}
+        yield {"loss": loss.detach(), "parameters": num_parameters}
 
 
 def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigures]:
@@ -211,6 +208,7 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
     model, loader, optimizer = _build_loop(name, fused=not (exact and name in SHARDED_MODELS))
     job.keep(model, optimizer)
+    num_parameters = sum(parameter.numel() for parameter in model.parameters())
     num_trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     # A sharded worker keeps two versions of its own shard and of each neighbour's, at 12 bytes per parameter (weight
     # and two moments). Otherwise exact gradient sums take 8 bytes per parameter.
@@ -232,14 +230,16 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
         PROFILER.enter(OPTIMIZER)
         optimizer.step()
         PROFILER.enter(REST)
-        yield {"loss": step["loss"], **memory_mib}
+        yield {"loss": step["loss"], "parameters": num_parameters, **memory_mib}
 
 
 # Healthy steps of trainers that survive nothing, over gloo; each is set up to do well.
 #
 # - DistributedDataParallel: gradients live in the buckets and are reduced once per step, and AdamW is fused.
 # - DeepSpeed with ZeRO stage 1: torch's fused AdamW, since DeepSpeed's own is no faster on CPU. Nothing is compiled.
-# - torch.distributed.pipelining, 1F1B: shapes are given, outputs are not collected, and AdamW is fused.
+
+DEEPSPEED_BUCKET = 1 << 22
+"""Elements of DeepSpeed's buckets. Its default, 5e8, would hold a small model's gradients twice."""
 
 
 def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iterator[StepFigures]:
@@ -312,72 +312,11 @@ def deepspeed_settings(config: Config, accumulation: int) -> dict[str, Any]:
         "train_micro_batch_size_per_gpu": train.micro_batch_size,
         "gradient_accumulation_steps": accumulation,
         "gradient_clipping": train.clip_norm,
-        "zero_optimization": {"stage": 1},
+        "zero_optimization": {
+            "stage": 1,
+            "reduce_bucket_size": DEEPSPEED_BUCKET,
+            "allgather_bucket_size": DEEPSPEED_BUCKET,
+        },
         "zero_allow_untested_optimizer": True,
         "steps_per_print": 1_000_000_000,
     }
-
-
-class StageLayers(nn.Module):
-    """Some of a model's layers. 1F1B computes micro-batches in order, so counting tells which one is computed."""
-
-    def __init__(self, layers: Sequence[nn.Module], workload: Workload) -> None:
-        super().__init__()
-        self.stack = nn.ModuleList(layers)
-        self._workload = workload
-        self._micro_batches = count()
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Run this stage's layers on the next micro-batch, with the dropout that all contenders use for it."""
-        step, micro_batch = divmod(next(self._micro_batches), self._workload.config.micro_batches)
-        self._workload.draw_for(step + 1, micro_batch)
-        for layer in self.stack:
-            x = layer(x)
-        return x
-
-
-def pipelining(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
-    """Train one stage of torch's 1F1B pipeline without end, and yield each step's loss; None before the last stage."""
-    connect(rank, world)
-    workload = Workload(config)
-    is_first = rank == 0
-    is_last = rank == world - 1
-    layers = list(workload.model.stack)
-    # equally many in each stage, or one more in the earlier ones, since the last layer is light
-    start, stop = (-(-len(layers) * stage // world) for stage in (rank, rank + 1))
-    stage_layers = StageLayers(layers[start:stop], workload)
-    parameters = list(stage_layers.parameters())
-    for layer in (*layers[:start], *layers[stop:]):
-        if {*map(id, layer.parameters())} & {*map(id, parameters)}:
-            raise BenchError("torch.distributed.pipelining has no weights that stages share; use a model without")
-        layer.to("meta")
-    optimizer = workload.optimizer(stage_layers, fused=True)
-    model_config = config.model
-    batch_size = config.training.micro_batch_size
-    tokens = torch.empty(batch_size, model_config.sequence_length, dtype=torch.int64)
-    activation = torch.empty(batch_size, model_config.sequence_length, model_config.width, requires_grad=True)
-    logits = torch.empty(batch_size, model_config.sequence_length, model_config.vocabulary, requires_grad=True)
-    example_input = tokens if is_first else activation
-    example_output = logits if is_last else activation
-    targets_per_step = config.training.train_batch_size * model_config.sequence_length
-    schedule = Schedule1F1B(
-        PipelineStage(
-            stage_layers, rank, world, torch.device("cpu"), input_args=example_input, output_args=example_output
-        ),
-        config.micro_batches,
-        loss_fn=lambda logits, targets: workload.model.loss_sum(logits, targets) / targets_per_step,
-        scale_grads=False,
-    )
-    for step in count(1):
-        optimizer.zero_grad()
-        batches = (workload.batch(step, number) for number in range(config.micro_batches))
-        inputs, targets = map(torch.cat, zip(*batches, strict=True))
-        losses = list[torch.Tensor]()
-        options = {"target": targets if is_last else None, "losses": losses, "return_outputs": False}
-        schedule.step(*(inputs,) if is_first else (), **options)
-        if clip_norm := config.training.clip_norm:  # by the norm over all stages
-            squares = get_total_norm([p.grad for p in parameters if p.grad is not None], foreach=True).square()
-            dist.all_reduce(squares)
-            clip_grads_with_norm_(parameters, clip_norm, squares.sqrt(), foreach=True)
-        optimizer.step()
-        yield {"loss": math.fsum(loss.item() for loss in losses) if is_last else None}

@@ -16,6 +16,7 @@ from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.engines.pipeline.models.transformer import set_streams
+from elaswave.errors import BenchError
 from elaswave.state.rng_resharding import Streams
 
 
@@ -26,17 +27,32 @@ class WholeModel(nn.Module):
         """Build all layers of a pipeline's model in this process, and tie the weights that layers share."""
         super().__init__()
         self.loss_sum = layers.loss_sum
-        self.stack = nn.ModuleList([layers.build(number) for number in range(layers.num_layers)])
-        for weight in layers.parameter_table.parameters:
-            (first, name), *others = weight.uses
-            parameter = self.stack[first].get_parameter(name)
-            for number, other in others:
-                _replace_parameter(self.stack[number], self.stack[number].get_parameter(other), parameter)
+        self.stack = build_layers(layers, range(layers.num_layers))
 
     def forward(self, x: Any) -> Any:
         for layer in self.stack:
             x = layer(x)
         return x
+
+
+def build_layers(layers: Layers, numbers: range) -> nn.ModuleList:
+    """Build some layers, and tie the weights that they share. Raises BenchError if they share one with other layers."""
+    built = {number: layers.build(number) for number in numbers}
+    for weight in layers.parameter_table.parameters:
+        if not any(number in built for number, _ in weight.uses):
+            continue
+        if not all(number in built for number, _ in weight.uses):
+            raise BenchError(f"stages share {weight.name}, which the rivals' pipelines don't tie; use a model without")
+        (first, name), *others = weight.uses
+        parameter = built[first].get_parameter(name)
+        for number, other in others:
+            _replace_parameter(built[number], built[number].get_parameter(other), parameter)
+    return nn.ModuleList(built.values())
+
+
+def layers_of(config: Config) -> Layers:
+    seed = config.training.seed
+    return Layers(build_model(config.model, seed), seed=seed)
 
 
 def _replace_parameter(layer: nn.Module, old: nn.Parameter, new: nn.Parameter) -> None:
@@ -50,21 +66,29 @@ def _replace_parameter(layer: nn.Module, old: nn.Parameter, new: nn.Parameter) -
 class Workload:
     """Computes micro-batches of the config's training run; `model` has the initial weights that all start from."""
 
-    def __init__(self, config: Config, device: torch.device = CPU) -> None:
-        """Build the config's data set, dropout generators and model on `device`."""
+    def __init__(self, config: Config, device: torch.device = CPU, *, builds_model: bool = True) -> None:
+        """Build the config's data set, dropout generators and model on `device`.
+
+        A pipeline's worker turns `builds_model` off, and builds only its own `layers`.
+        """
         torch.set_num_threads(config.training.threads)
         self.config = config
         self._device = device
         self._source = MicroBatches(config.training, build_dataset(config))
         self._streams = Streams(config.training.seed)
-        self.model = self.new_model()
+        self.layers = layers_of(config)
+        if builds_model:
+            self.model = self.new_model()
 
     def new_model(self) -> WholeModel:
         """Build the model again with the initial weights, make it the one that is trained, and return it."""
-        seed = self.config.training.seed
-        self.model = WholeModel(Layers(build_model(self.config.model, seed), seed=seed)).to(self._device)
-        set_streams(self.model, self._streams)
+        self.model = WholeModel(self.layers).to(self._device)
+        self.key_dropouts(self.model)
         return self.model
+
+    def key_dropouts(self, module: nn.Module) -> None:
+        """Let the module's dropouts draw the masks that `draw_for` selects."""
+        set_streams(module, self._streams)
 
     def shard(self) -> Any:
         """Let FSDP2 cut the model over the workers; its outer layers may share weights, so they are one unit."""
@@ -90,7 +114,10 @@ class Workload:
         """Return the mean loss per token of one micro-batch. `wrapped` is the model, or a wrapper of it such as DDP."""
         self.draw_for(step, micro_batch)
         inputs, targets = self.batch(step, micro_batch)
-        return self.model.loss_sum(wrapped(inputs), targets) / targets.numel()
+        return self.mean_loss(wrapped(inputs), targets)
+
+    def mean_loss(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return self.layers.loss_sum(output, targets) / targets.numel()
 
     def backward(
         self, parallel: Any, step: int, micro_batches: Sequence[int], enter: Callable[[str], None] = lambda part: None

@@ -1,5 +1,7 @@
 """Benches refuse what they cannot measure, before anything is started."""
 
+import shlex
+
 import pytest
 
 from elaswave.errors import ConfigError
@@ -25,13 +27,16 @@ from elaswave.lab.cli.bench import run
         ("mttr --contenders elaswave --config nowhere.toml", "nowhere.toml"),
         ("mttr --contenders elaswave --folder /", "--folder"),
         ("mttr --contenders elaswave --growth 5", "--growth"),
+        ("mttr --contenders 'deepspeed pipeline restart' --workers 3", "--workers = 3: .*whole pipelines of 2 stages"),
+        ("mttr --contenders 'deepspeed pipeline restart' --workers 6", "--workers = 6: .*8 micro-batches evenly"),
+        ("overhead --workers 4 --stages 3", "--stages = 3: must divide the 4 workers"),
         ("overhead --workers 3", "--workers = 3: must divide the 8 micro-batches"),
         ("overhead --config nowhere.toml", "nowhere.toml"),
     ],
 )
 def test_what_cannot_be_measured_is_refused(words: str, told: str) -> None:
     with pytest.raises(ConfigError, match=told):
-        run(words.split())
+        run(shlex.split(words))
 
 
 @pytest.mark.parametrize(

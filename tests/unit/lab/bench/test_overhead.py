@@ -6,6 +6,8 @@ from functools import partial
 import pytest
 
 from elaswave.errors import BenchError, ConfigError
+from elaswave.lab.bench.overhead import workload
+from elaswave.lab.bench.workloads.sizes import parameters
 from elaswave.state.numerics import threads
 
 EXACT, FAST, DDP, ZERO = "elaswave exact", "elaswave fast", "torch DDP", "torch DDP + ZeRO optimizer"
@@ -26,6 +28,8 @@ def time_round_robin(contenders, *, asked=None, losses=(), **sizes):
             "peak_mib": [60.0, 60.0] if name == EXACT else [50.0, 50.0],
             "first_loss": [dict(losses).get(name, 5.5)],
         }
+        if "loop" in name or "sharded" in name:
+            measured[name]["parameters"] = [2.0**20] * 2
         if name.startswith("elaswave"):
             measured[name]["sums_mib" if "loop" in name else "snapshots_mib"] = [10.0, 10.0]
     return measured
@@ -59,20 +63,41 @@ def test_targets_are_against_the_best_rival_and_ddp_as_it_comes(bench):
     names = [EXACT, FAST, f"{EXACT}, no copies", DDP, f"flushing {DDP}", ZERO]
     result = bench("overhead", "--contenders", *names, time_round_robin=time_round_robin)
     assert list(result["contenders"])[4] == f"tuned {DDP}", "the earlier name is understood"
-    assert set(result["contenders"][DDP]) == {"step_ms", "cpu_per_worker_ms", "forward_cpu_ms", "peak_mib"}
+    times = {"step_ms", "cpu_per_worker_ms", "forward_cpu_ms"}
+    assert set(result["contenders"][DDP]) == {*times, "peak_mib", "peak_bytes_per_parameter"}
     assert result["ratios"][f"{EXACT}, no copies / {DDP}, peak_mib"] == 1
     assert {target["name"]: (target["goal"], target["met"]) for target in result["targets"]} == {
         f"data parallel: {EXACT} / tuned {DDP}, step_ms": ("<= 1.1", True),
         f"data parallel: {EXACT} / {DDP}, step_ms": ("<= 1.05", True),
-        f"data parallel: {EXACT} / ({DDP} + snapshots), peak_mib": ("<= 1", True),
+        f"data parallel: {EXACT} / {DDP}, peak_mib": ("<= 1.3", True),
         f"data parallel: {FAST} / tuned {DDP}, step_ms": ("<= 1", True),
         f"data parallel: {FAST} / {DDP}, step_ms": ("<= 0.97", True),
-        f"data parallel: {FAST} / ({DDP} + snapshots), peak_mib": ("<= 1", True),
+        f"data parallel: {FAST} / {DDP}, peak_mib": ("<= 1.3", True),
         f"sharded optimizer: {EXACT} / {ZERO}, step_ms": ("<= 1.1", True),
-        f"sharded optimizer: {EXACT} / ({ZERO} + snapshots), peak_mib": ("<= 1", True),
+        f"sharded optimizer: {EXACT} / {ZERO}, peak_mib": ("<= 1.3", True),
         f"sharded optimizer: {FAST} / {ZERO}, step_ms": ("<= 1", True),
-        f"sharded optimizer: {FAST} / ({ZERO} + snapshots), peak_mib": ("<= 1", True),
+        f"sharded optimizer: {FAST} / {ZERO}, peak_mib": ("<= 1.3", True),
     }
+
+
+def test_memory_is_compared_as_it_is_and_counted_for_each_parameter(bench):
+    ours, loop, pipelines = f"{EXACT}, stages", f"{EXACT}, loop, ResNet", ["torch 1F1B", "deepspeed pipeline"]
+
+    def with_peaks(contenders, **sizes):
+        measured = time_round_robin(contenders, **sizes)
+        measured[ours] |= {"peak_mib": [100.0] * 2, "snapshots_mib": [70.0] * 2}
+        measured["deepspeed pipeline"]["peak_mib"] = [40.0] * 2
+        return measured
+
+    words = ["--workers", "4", "--stages", "2", "--contenders", ours, loop, *pipelines]
+    result = bench("overhead", *words, time_round_robin=with_peaks, PACKAGES={})
+    memory = {name: ratio for name, ratio in result["ratios"].items() if name.endswith("peak_mib")}
+    assert memory == {f"{ours} / torch 1F1B, peak_mib": 2, f"{ours} / deepspeed pipeline, peak_mib": 2.5}
+    missed = [target["name"] for target in result["targets"] if not target["met"]]
+    assert missed == [f"pipeline: {ours} / deepspeed pipeline, peak_mib"]
+    in_bytes = {name: row["peak_bytes_per_parameter"]["median"] for name, row in result["contenders"].items()}
+    assert in_bytes[loop] == 4 * 50
+    assert in_bytes[ours] == pytest.approx(4 * 100 * 2**20 / parameters(workload(None)), rel=1e-3)
 
 
 def test_contenders_that_train_something_else_are_an_error(bench):
