@@ -12,7 +12,6 @@ Very short steps, also those of the frameworks, are timed by `growth --parts len
 """
 
 import argparse
-import importlib
 import importlib.util
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -256,7 +255,7 @@ def contender(name: str, base: Config, workers: int, stages: int, *, in_parts: b
             flush(True)
             retain_freed_memory()
         if untuned_name in PACKAGES:
-            importlib.import_module(PACKAGES[untuned_name])
+            trainers.import_deepspeed()
         if model in fine_tuning.MODELS:
             fine_tuning.import_libraries()
         idle_bytes = now_bytes()

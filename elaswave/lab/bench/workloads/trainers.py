@@ -4,10 +4,11 @@ import logging
 import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
 from itertools import count
 from typing import Any
 
@@ -289,6 +290,9 @@ def import_deepspeed() -> Any:
 
     logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    # The first engine would import this, and torch's compiler with it: 40 MB that must not count as a model's memory.
+    with suppress(ImportError):
+        import_module("deepspeed.runtime.zero.muon.muon_optimizer")
     return deepspeed
 
 
