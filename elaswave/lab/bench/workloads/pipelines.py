@@ -18,14 +18,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 
 from elaswave.base.device import CPU
 from elaswave.config import Config
 from elaswave.engines.pipeline.planner.pipeline_resharding import cut
 from elaswave.lab.bench.harness.forked import connect
-from elaswave.lab.bench.workloads.trainers import StepFigures, deepspeed_settings, import_deepspeed
+from elaswave.lab.bench.workloads.trainers import StepFigures, accumulating_ddp, deepspeed_settings, import_deepspeed
 from elaswave.lab.bench.workloads.workload import Workload, build_layers
 
 
@@ -68,8 +67,7 @@ def torch_pipeline(config: Config, rank: int, world: int) -> Iterator[StepFigure
     layers = StageLayers(workload, stage)
     parameters = list(layers.parameters())
     optimizer = workload.optimizer(layers, fused=True)
-    options = {"process_group": mesh.get_group("replicas"), "gradient_as_bucket_view": True}
-    module = DistributedDataParallel(layers, **options) if replicas > 1 else layers
+    module = accumulating_ddp(layers, mesh.get_group("replicas")) if replicas > 1 else layers
     schedule = Schedule1F1B(
         PipelineStage(module, stage, stages, CPU, group=mesh.get_group("stages"), **_examples(config, stage)),
         len(micro_batches),
@@ -77,7 +75,7 @@ def torch_pipeline(config: Config, rank: int, world: int) -> Iterator[StepFigure
         scale_grads=False,
     )
     for step in count(1):
-        optimizer.zero_grad()
+        optimizer.zero_grad(set_to_none=replicas == 1)
         layers.begin_step(step, micro_batches)
         batches = (workload.batch(step, number) for number in micro_batches)
         inputs, targets = map(torch.cat, zip(*batches, strict=True))

@@ -243,18 +243,28 @@ DEEPSPEED_BUCKET = 1 << 22
 """Elements of DeepSpeed's buckets. Its default, 5e8, would hold a small model's gradients twice."""
 
 
+def accumulating_ddp(module: nn.Module, group: Any = None) -> DistributedDataParallel:
+    """Wrap a module in DDP so that micro-batches add up in its buckets. Keep that by `zero_grad(set_to_none=False)`.
+
+    A gradient that is None under `no_sync` would get memory of its own, beside its bucket.
+    """
+    for parameter in module.parameters():
+        parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
+    return DistributedDataParallel(module, process_group=group, gradient_as_bucket_view=True)
+
+
 def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iterator[StepFigures]:
     """Train with DDP without end, and yield each step's loss. `sharded` shards the optimizer's state over the ranks."""
     connect(rank, world)
     workload = Workload(config)
-    model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
+    model = accumulating_ddp(workload.model)
     parameters = list(model.parameters())
     micro_batches = workload.share(rank, world)
     zero = partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.AdamW, parameters_as_bucket_view=True)
     optimizer_class: Callable[..., torch.optim.Optimizer] = zero if sharded else torch.optim.AdamW
     optimizer = optimizer_class(parameters, **workload.adamw, fused=True)
     for step in count(1):
-        optimizer.zero_grad()
+        optimizer.zero_grad(set_to_none=False)
         loss = workload.backward(model, step, micro_batches, PROFILER.enter)
         PROFILER.enter(REDUCE)
         if clip_norm := config.training.clip_norm:
