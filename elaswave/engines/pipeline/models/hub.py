@@ -21,6 +21,7 @@ import json
 import re
 from collections.abc import Mapping
 from http import HTTPStatus
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -122,6 +123,7 @@ def _download(model: Model, revision: str, name: str) -> Path:
 def _download_if_any(model: Model, revision: str, name: str) -> Path | None:
     """Return the cached copy of a file; None if the Hub lacks it. Raises ConfigError if that stays unknown."""
     client = import_optional("huggingface_hub", "model.path", model.path, f"is no folder, and the Hub {NEEDS_HF}")
+    import_module("huggingface_hub.errors")  # the package loads it only with its first request
     if COMMIT.fullmatch(revision) and _is_cached_as_absent(client, model.path, revision, name):
         return None
     try:
