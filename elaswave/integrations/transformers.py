@@ -471,6 +471,8 @@ class Elastic(_AnyTrainer):
             self.__next_step = None
             self.__steps = iter(())
             framework_loop.leave_loop(self.__job)
+        elif self.state.global_step < self.state.max_steps:
+            self.__steps = iter(())  # a run that has resumed from an early stop gets its weights here
         if self.__sharded_files is not None:
             ShardedRuntime(self.__job).wait_for_saves()
         if self.__job is not None:

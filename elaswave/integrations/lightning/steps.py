@@ -113,6 +113,8 @@ class StepLoader:
     def end(self) -> None:
         """Leave the job's loop when the training is over, as the job may have further loops."""
         self.compare_weights()
+        if self._progress is not None and self._strategy.trainer.should_stop:  # a `predict` changes the counters
+            checkpointing.keep_last_state(self._strategy.job, self._progress)
         self._steps = iter(())
 
     def state_dict(self) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from elaswave.script.data.seeds import BEFORE_BATCHES, keep_initial_seed, seed_a
 from elaswave.script.kept import KeptObjects
 from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.buffers.buffers import Buffers
+from elaswave.script.loop.checkpoints.position import Position
 from elaswave.script.loop.checkpoints.saver import Checkpointing
 from elaswave.script.loop.checks.comparison import StateComparison
 from elaswave.script.loop.checks.hints import LOOP_PACKAGES, Hints
@@ -199,6 +200,11 @@ class Loop:
             self.replay.resume()
             if not self.member.is_in_with_block:  # otherwise `with job:` ends the job
                 self.end()
+        except GeneratorExit:
+            if self.status.is_left and self.replay.replays_exit:
+                with errors_end_worker(self.member):
+                    self._resume_at_exit(position)
+            raise
         except Dismissed as dismissed:
             note_dismissal(self.member, dismissed)
             sys.exit(exit_status(self.member))  # it has no trained weights
@@ -206,6 +212,22 @@ class Loop:
             self.boundaries.is_one_ahead = False
             self._note_computed_step()
             self.data.batches.close()
+
+    def _resume_at_exit(self, position: Position | None) -> None:
+        """End the loop of a resumed run without a further step, as its script has stopped where the earlier run did.
+
+        The workers get the checkpoint's state here, for the code after the loop.
+        """
+        self.status.is_left = False
+        self.replay.pause()
+        main_tasks.end_tasks()
+        self.commit()
+        if self.replayed.finish_loop():
+            self.boundaries.entry.join(position)
+            self._end_steps()
+        self.replay.resume()
+        if not self.member.is_in_with_block:
+            self.end(is_early=True)
 
     def _note_computed_step(self) -> None:
         """Record the last computed step for this worker's exit report.
@@ -235,6 +257,12 @@ class Loop:
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
             yield from self.offer(step)
             self.commit()
+        self._end_steps()
+        if self.member.checkpoints.are_on and not self.ranks.are_several:  # those have a snapshot of this place anyway
+            self.checkpointing.last_step.keep_loop_end()
+
+    def _end_steps(self) -> None:
+        """Meet the other workers after a loop's last step, and record that end."""
         self._wait_for_pending_step()
         self.boundaries.after_steps()
         self.checks.unused_gradients.check(self.data.epochs.batches_per_step)
@@ -310,6 +338,11 @@ class Loop:
             yield step
         except GeneratorExit:
             self.status.is_left = True
+            if self.replay.replays_exit:
+                raise
+            if self.has_updated_in_step and step.number < self.data.epochs.last_step and not self.is_catching_up:
+                self.replay.note_exit()
+                self.checkpointing.last_step.keep_loop_end()
             ends_job = not self.member.is_in_with_block
             is_left_before_batches = (
                 self.engine.has_pending_step and not step.passes
@@ -399,9 +432,7 @@ class Loop:
             step, self.status.weight_digests, result.seconds, num_rechecked, self.engine.when_counted
         )
         self.replay.is_resuming = False
-        self.replay.record(
-            ReplayKind.COMMIT, is_stored=not self.status.is_behind_loop
-        )  # a resumed run would break again
+        self.replay.record(ReplayKind.COMMIT, is_stored=not self.status.is_behind_loop)  # see `Replay.note_exit`
 
     def compares_weights(self, step: int) -> bool:
         """Return whether the workers compare their weights after this step."""

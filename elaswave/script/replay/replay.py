@@ -66,6 +66,9 @@ ACTIVITIES = {
 }
 
 
+AT_EXIT = "at exit"  # the values of a `COMMIT` at the place where the script has left its loop
+
+
 class ReplayEvent(NamedTuple):
     """An event of the journal; `noted` has the numbers that tensors have given the script since the event before."""
 
@@ -123,6 +126,8 @@ class Replay:
         self._training_index = 0
         self._first_line = 0  # where the present training begins in the journal
         self._stored_until = 0  # where the part of the journal ends that goes into checkpoints
+        self._exit_line: list[ReplayEvent] = []  # the present step up to where the script has left its loop
+        self._stored_exit_line: list[ReplayEvent] = []  # the same for a committed step; it follows that part
 
     def begin_training(self, workers: ActiveWorkers, newcomer: "Newcomer", *, is_later: bool) -> None:
         """Attach the replay to a training. If that `is_later` than the script's first, record or replay its start."""
@@ -142,6 +147,7 @@ class Replay:
             self.take(ReplayKind.TRAINING)
         self._first_line = self.journal.position
         self._stored_until = self.journal.position
+        self._stored_exit_line = []
 
     def end_training(self, *, is_last: bool) -> None:
         """Detach the replay from its training. `is_last`: no other training can follow in this job."""
@@ -236,8 +242,31 @@ class Replay:
         self._is_in_step = kind is ReplayKind.STEP or (self._is_in_step and kind is not ReplayKind.COMMIT)
         if not self._is_in_step and not self._is_ending:
             self._end_line()
+        if kind is ReplayKind.COMMIT:
+            self._stored_exit_line = self._exit_line
+            self._exit_line = []
         if is_stored:
             self._stored_until = self.journal.position
+            self._stored_exit_line = []
+
+    def note_exit(self) -> None:
+        """Record the present step up to here for checkpoints, as the script leaves its loop.
+
+        The journal's own line goes on with the code after the loop, until the step is committed. A resumed run can't
+        replay that code, as it needs the trained weights there. But it must replay the decision to stop.
+        """
+        noted = {call_site: [*numbers] for call_site, numbers in self.numbers.noted.items()}
+        self._exit_line = [*self._new_events, ReplayEvent(ReplayKind.COMMIT, noted, AT_EXIT)]
+
+    @property
+    def has_stored_exit(self) -> bool:
+        """Whether a resumed run would replay the last step up to where the script has left its loop."""
+        return bool(self._stored_exit_line)
+
+    @property
+    def replays_exit(self) -> bool:
+        """Whether the step that is being replayed is the one in which an earlier run has left its loop."""
+        return bool(self._events) and self._events[-1].kind == ReplayKind.COMMIT and self._events[-1].values == AT_EXIT
 
     def forget_from(self, line: int) -> None:
         """Drop the journal's lines from `line` on, as the step of that line is offered again."""
@@ -458,13 +487,15 @@ class Replay:
         """
         if not self.is_recorded or self._stored_until == self._first_line:
             return {"journal": None}
-        last_skip = skip_to_here() if self._stored_until == self.journal.position else None
+        is_here = self._stored_until == self.journal.position and not self.has_stored_exit
+        last_skip = skip_to_here() if is_here else None
         excerpt = self.journal.excerpt(self._first_line, self._stored_until, last_skip)
         if modes.are_skips_doubtful() or self._setting is ScriptState.REPLAY:
             excerpt = journal.without_skips(excerpt)
         if len(excerpt["lines"]) + len(excerpt["skipped"]) > STORED_MAX:
             return {"journal": None}
-        return {"journal": excerpt["lines"], "journal_index": {**excerpt, "lines": None}}
+        exit_line = json.dumps(self._stored_exit_line) if self.has_stored_exit else None
+        return {"journal": excerpt["lines"], "journal_index": {**excerpt, "lines": None}, "exit_line": exit_line}
 
     def inherit(self, checkpoint: Mapping[str, Any]) -> None:
         """Add a checkpoint's lines to the journal, if it has any, so that a resumed run first replays its steps."""
@@ -477,8 +508,11 @@ class Replay:
         index = checkpoint["journal_index"]
         excerpt = journal.excerpt_of_lines(lines) if index is None else {**index, "lines": lines}
         if len(self.journal) == self._first_line:  # otherwise it has them from a worker that has failed since
-            self.journal.append([ReplayEvent(ReplayKind.RESUMED, {}, excerpt["count"])])
+            exit_line = checkpoint.get("exit_line")
+            self.journal.append([ReplayEvent(ReplayKind.RESUMED, {}, excerpt["count"] + bool(exit_line))])
             self.journal.extend(self._first_line + 1, excerpt)  # after the `RESUMED` line
+            if exit_line:
+                self.journal.append(json.loads(exit_line))
         self.has_inherited = True
         self._stored_until = len(self.journal)
 

@@ -98,6 +98,17 @@ class ReplayedSteps:
         clear_gradients(loop.kept.parameters() if replay.has_replayed else ())
         return True
 
+    def finish_loop(self) -> bool:
+        """Follow the other workers to the end of a loop that the script has left; return whether it joins there."""
+        loop = self._loop
+        self._batch = NO_BATCH
+        if loop.replay.peek(can_join=True) is None:
+            clear_gradients(loop.kept.parameters())
+            return True
+        loop.ranks.catch_up.pass_meeting(Meeting.BETWEEN_STEPS)
+        loop.ranks.follow_journal(loop.replay.take(ReplayKind.END))
+        return False
+
     def _skip(self, skipped: SkippedSteps, last_done: int, *, has_replayed_step: bool) -> None:
         """Fast-forward a replay over a range of skippable steps; if none of the loop has run yet, replay one first.
 

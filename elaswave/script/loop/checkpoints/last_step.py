@@ -9,12 +9,13 @@ It keeps the script's variables as the training has left them. If a framework th
 Lightning's hooks at the last epoch's end, or a scheduler's step after the last loop, may count twice. Work under
 `is_last_process` is never repeated after the training. The job can't restart:
 
-- if no replacement is coming, or the training has stopped early;
+- if no replacement is coming, or the training has stopped early before a step's batches;
 - if the weights have changed since, as by `load_best_model_at_end`, or the script has dropped its trainer;
 - after any but the script's first training run, unless `checkpoint.every_steps` is set.
 
-A collective then lacks the failed rank, which is an error if the script has asked for its rank. If a rank has failed
-before a framework's `predict`, the survivors divide all data among themselves, and say so.
+A collective then lacks the failed rank, which is an error if the script has asked for its rank. The survivors compute
+its share of the Trainer's or Lightning's evaluation. If a rank has failed before a framework's `predict`, the survivors
+divide all data among themselves, and say so. A failure within Lightning's `predict` ends the job.
 """
 
 from collections.abc import Callable
@@ -43,8 +44,10 @@ class LastStep:
 
     Attributes:
         script_state: the journal and the script's variables as the last step has left them; empty before the
-            training's end, after an early stop, and if the weights had changed by then.
-        values: the script's variables from before the framework's last hooks; None until `keep_object`.
+            training's end, if a resumed run would train on, and if the weights had changed by then.
+        values: the script's variables from before the framework's last hooks, or the code after the loop; None until
+            `keep_values`.
+        rank_variables: those of this rank and its neighbours at that time, by rank.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -55,7 +58,7 @@ class LastStep:
         self._digest = 0  # of the trained weights
         self._trained: Weights = []
         self._object_states = dict[int, Any]()  # by the id of a kept object
-        self._rank_variables = dict[int, bytes]()  # as they were together with these states
+        self.rank_variables = dict[int, bytes]()
 
     def keep_variables(self) -> None:
         """Snapshot the script's variables at the end of a training, so that a checkpoint can still be written later.
@@ -65,12 +68,11 @@ class LastStep:
         loop = self._loop
         if not (this_worker.is_unedited and loop.ranks.are_several and loop.engine.has_whole_state):
             return
-        # The script has stopped early, and a resumed run would train on.
-        if loop.member.step < loop.data.epochs.last_step:
-            return
+        if loop.member.step < loop.data.epochs.last_step and not loop.replay.has_stored_exit:
+            return  # the script has stopped early, and a resumed run would train on
         group = loop.workers.group
         snapshots = loop.ranks.snapshots
-        snapshots.collect_through_group(at_safe_point=True, earlier=self._rank_variables)
+        snapshots.collect_through_group(at_safe_point=True, earlier=self.rank_variables)
         if group.rank < NUM_KEEPERS:
             snapshots.for_checkpoint = states.send_to(group, snapshots.for_checkpoint, 0, range(1, NUM_KEEPERS))
         self._digest = loop.kept.digest()
@@ -82,13 +84,29 @@ class LastStep:
 
         A framework is about to change them in its last hooks, which a resumed run calls again.
         """
+        self._object_states[id(kept_object)] = self._loop.kept.state_of(kept_object)
+        self.keep_values()
+
+    def keep_values(self) -> None:
+        """Snapshot the script's variables for checkpoints, as a resumed run repeats the code that follows."""
         loop = self._loop
-        self._object_states[id(kept_object)] = loop.kept.state_of(kept_object)
         if not loop.is_catching_up:
             with omissions.tolerated(LACKS_VARIABLES):
                 self.values = loop.script.stored()
         if loop.ranks.are_several and (loop.ranks.catch_up.is_past_safe_point or not loop.is_catching_up):
-            self._rank_variables = loop.ranks.snapshots.encoded_after_step()
+            self.rank_variables = loop.ranks.snapshots.encoded_after_step()
+
+    def keep_loop_end(self) -> None:
+        """Snapshot the variables at the end of a loop, if a checkpoint of its last step may be written later."""
+        may_be_saved = self._loop.member.checkpoints.saves_at_end or this_worker.is_unedited
+        if may_be_saved and self.values is None:
+            self.keep_values()
+
+    def begin_loop(self) -> None:
+        """Drop the snapshots of the last loop's end."""
+        self.values = None
+        self.rank_variables = {}
+        self._object_states = {}
 
     def keep_weights(self) -> None:
         """Copy the trained weights to the host's memory, as a framework is about to load others."""

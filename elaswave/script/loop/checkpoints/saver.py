@@ -122,8 +122,9 @@ class Checkpointing:
         """
         loop = self._loop
         if loop.ranks.are_several and not loop.ranks.is_waiting:
-            loop.ranks.snapshots.collect_through_group()
-        loop.ranks.sharded.collect()
+            at_exit = self.last_step.rank_variables if loop.replay.has_stored_exit else {}
+            loop.ranks.snapshots.collect_through_group(at_safe_point=bool(at_exit), earlier=at_exit)
+        loop.ranks.sharded.collect(is_past_loop=self.last_step.values is not None)
         with loop.engine.whole_state():
             if loop.engine.writes_checkpoints:
                 write()

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 INHERITED = (
     "journal",
     "journal_index",
+    "exit_line",
     "skipped_paths",
     "causes",
     "values",

@@ -75,6 +75,7 @@ class LoopEntry:
             raise ConfigError("elasticity.script_state", "explicit", why)
         loop.replay.pause()
         loop.close_left_step(resumes_script=False)
+        loop.checkpointing.last_step.begin_loop()
         position = bookmark.read(loader)
         if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
             loop.status.first_index = position["loop"]

@@ -261,12 +261,15 @@ class ShardedRanks:
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
-    def collect(self) -> None:
-        """Give the first worker the variables of all ranks, for a checkpoint. Collective."""
+    def collect(self, *, is_past_loop: bool = False) -> None:
+        """Give the first worker the variables of all ranks, for a checkpoint. Collective.
+
+        If the script `is_past_loop`, they are those of the last step, as a resumed run repeats the code after it.
+        """
         if not self.size:
             return
         self._commit_or_drop_received()
-        if self.are_complete:
+        if self.are_complete and not (is_past_loop and self._has_point_of_last_step):
             self._ranks.snapshots.collect_through_group()
         else:
             self._collect_safe_point()
