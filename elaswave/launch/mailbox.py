@@ -21,7 +21,7 @@ class Topic(StrEnum):
     TRAINED = "trained"  # the worker has committed the last step of the probation, or a later one
     SNAPSHOT_READ = "snapshot read"  # see `restarts/worker/progress.py`
     SUCCESSOR = "successor"  # the worker needs one, with these runs of trackers
-    MAIN_WORK_LEFT = "main work left"  # whether a pipeline's main worker is between its loop and the script's end
+    MAIN_WORK_LEFT = "main work left"  # after a pipeline's loop: whether this is the main worker, and still runs
     STOP_TIMEOUT = "stop timeout"  # seconds that a stop needs
     BEGINS_AGAIN = "begins again"  # with the seed of the others: see `unedited/start_seed.py`
     EXIT_REPORT = "exit report"

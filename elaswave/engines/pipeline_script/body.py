@@ -66,9 +66,8 @@ class ScriptEnd(LoopBody):
         self._member = member
 
     def end_training(self) -> bool:
-        if main_id(self._member) == self._member.client.worker_id:
-            mailbox.post(mailbox.Topic.MAIN_WORK_LEFT, True)
-            atexit.register(mailbox.post, mailbox.Topic.MAIN_WORK_LEFT, False)
+        mailbox.post(mailbox.Topic.MAIN_WORK_LEFT, main_id(self._member) == self._member.client.worker_id)
+        atexit.register(mailbox.post, mailbox.Topic.MAIN_WORK_LEFT, False)
         return True
 
 

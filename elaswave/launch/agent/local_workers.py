@@ -277,8 +277,11 @@ class LocalWorkers:
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         """Collect the facts about the end of a rank's process from which the restart policy decides."""
-        is_past_steps = exit_code > 0 or rank.process.mailbox.newest(Topic.MAIN_WORK_LEFT) is not None
+        is_main_work_left = rank.process.mailbox.newest(Topic.MAIN_WORK_LEFT)
+        is_past_steps = exit_code > 0 or is_main_work_left is not None
         has_finished_steps = is_past_steps and self.ranks.service.has_finished(rank.process.worker_id)
+        # After a pipeline's loop only the main worker is replaced. Another one would wait for it, and time out.
+        has_finished_steps |= exit_code < 0 and is_main_work_left is False
         return WorkerEnd(
             exit_code=exit_code,
             has_joined=rank.has_joined and (report is None or not report.lacks_state),
