@@ -21,10 +21,18 @@ class Topic(StrEnum):
     TRAINED = "trained"  # the worker has committed the last step of the probation, or a later one
     SNAPSHOT_READ = "snapshot read"  # see `restarts/worker/progress.py`
     SUCCESSOR = "successor"  # the worker needs one, with these runs of trackers
-    MAIN_WORK_LEFT = "main work left"  # after a pipeline's loop: whether this is the main worker, and still runs
+    MAIN_WORK = "main work"  # after a pipeline's loop: see `MainWork`
     STOP_TIMEOUT = "stop timeout"  # seconds that a stop needs
     BEGINS_AGAIN = "begins again"  # with the seed of the others: see `unedited/start_seed.py`
     EXIT_REPORT = "exit report"
+
+
+class MainWork(StrEnum):
+    """What a worker still has to do as the main one, after a pipeline's loop."""
+
+    NONE = "none"
+    REPEATABLE = "repeatable"  # the job is open, so another worker would do it after a failure
+    UNREPEATABLE = "unrepeatable"
 
 
 def post(topic: Topic, fact: object) -> bool:

@@ -111,9 +111,9 @@ def test_a_pipelines_script_leaves_the_same_files_whoever_dies_in_its_own_code(h
 @pytest.mark.slow
 @pytest.mark.parametrize("has_setup", [True, False])
 @pytest.mark.parametrize("kill", [(4, "save"), (12, "row"), (12, "end")])
-@pytest.mark.draw(2)
+@pytest.mark.draw(1, always=["kill2-False"])
 def test_without_a_replacement_a_survivor_does_the_work_of_a_pipelines_main_worker(kill, has_setup, tmp_path):
-    case = {"framework": "pipeline", "workers": 2, "has_setup": has_setup}
+    case = {"framework": "pipeline", "workers": 3, "has_setup": has_setup}  # two survivors must gather the weights
     run(case, tmp_path / "healthy")
     check_files(tmp_path, run(case | {"kills": [(*kill, 0, 0)]}, tmp_path / "killed", restarts=0))
 

@@ -29,6 +29,7 @@ from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_sour
 from elaswave.engines.pipeline_script.variables import REMEDY, Place, Variables
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch import mailbox
+from elaswave.launch.mailbox import MainWork
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.variables.changes import format_paths
@@ -65,9 +66,14 @@ class ScriptEnd(LoopBody):
     def __init__(self, member: Member) -> None:
         self._member = member
 
+    def _tell_launcher(self, work: MainWork) -> None:
+        """Tell the launcher what this worker's death would leave undone from now on, if it is the main one."""
+        is_main = main_id(self._member) == self._member.client.worker_id
+        mailbox.post(mailbox.Topic.MAIN_WORK, work if is_main else MainWork.NONE)
+        atexit.register(mailbox.post, mailbox.Topic.MAIN_WORK, MainWork.NONE)
+
     def end_training(self) -> bool:
-        mailbox.post(mailbox.Topic.MAIN_WORK_LEFT, main_id(self._member) == self._member.client.worker_id)
-        atexit.register(mailbox.post, mailbox.Topic.MAIN_WORK_LEFT, False)
+        self._tell_launcher(MainWork.UNREPEATABLE)
         return True
 
 
@@ -369,7 +375,6 @@ class ScriptBody(ScriptEnd):
     # -- after the loop ----------------------------------------------------------------------------------------
 
     def end_training(self) -> bool:
-        super().end_training()
         client = self._member.client
         self._has_ended = True
         if isinstance(client, NodeClient) and self._member.is_in_with_block:
@@ -377,6 +382,7 @@ class ScriptBody(ScriptEnd):
             client.report_training_ended()
         elif self._left_out:
             worker_log.warning(self._left_out)
+        self._tell_launcher(MainWork.REPEATABLE if self._is_job_open else MainWork.UNREPEATABLE)
         return not self._is_job_open
 
     def _await_main(self, limit_s: float, is_done: Callable[[], bool]) -> None:
@@ -398,12 +404,13 @@ class ScriptBody(ScriptEnd):
     def _end_training_again(self) -> None:
         """Recover from the main worker's failure after the loop, and end the training with the next one."""
         member = self._member
-        # The script may have loaded other weights by now, and a recovery binds the parameters anew.
-        weights = [(weight, weight.data) for weight in self._engine.stage.layers.script_modules.parameters()]
+        # The script may have loaded other weights by now, and the training's end gives it the trained ones again.
+        parameters = self._engine.stage.layers.script_modules.parameters()
+        weights = [(weight, weight.data, weight.detach().clone()) for weight in parameters]
         member.has_finished = False
         ending.leave_loop(member, has_lost_member=True)
-        for weight, data in weights:
-            weight.data = data
+        for weight, memory, values in weights:
+            weight.data = memory.copy_(values)  # a `state_dict()` of the script still refers to that memory
 
     def end_job(self, *, has_failed: bool) -> None:
         if not self._is_job_open:
@@ -412,7 +419,12 @@ class ScriptBody(ScriptEnd):
             self._note(has_passed_main=not self._is_main)
             self._await_main(math.inf, lambda: False)
         self._is_job_open = False
-        self._member.client.finish()
+        self._tell_launcher(MainWork.UNREPEATABLE)
+        client = self._member.client
+        if client.is_leaving and not (has_failed or self._is_main):
+            client.depart()  # the job stays open for the main worker
+        else:
+            client.finish()
         if self._left_out and self._is_main:
             self._member.error_at_loop_exit = LaunchError(self._left_out)
 

@@ -25,7 +25,7 @@ from elaswave.launch.agent.script_errors import ScriptErrors
 from elaswave.launch.agent.spares import Spares
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.launch_settings import OWN_PROCESSES
-from elaswave.launch.mailbox import Topic
+from elaswave.launch.mailbox import MainWork, Topic
 from elaswave.launch.restarts.agent.restart_coordinator import RestartCoordinator
 from elaswave.launch.restarts.policy import FAILURES_MAX, Action, WorkerEnd, decide
 from elaswave.launch.worker import exit_report, successor
@@ -277,11 +277,11 @@ class LocalWorkers:
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         """Collect the facts about the end of a rank's process from which the restart policy decides."""
-        is_main_work_left = rank.process.mailbox.newest(Topic.MAIN_WORK_LEFT)
-        is_past_steps = exit_code > 0 or is_main_work_left is not None
+        main_work = rank.process.mailbox.newest(Topic.MAIN_WORK)
+        is_past_steps = exit_code > 0 or main_work is not None
         has_finished_steps = is_past_steps and self.ranks.service.has_finished(rank.process.worker_id)
         # After a pipeline's loop only the main worker is replaced. Another one would wait for it, and time out.
-        has_finished_steps |= exit_code < 0 and is_main_work_left is False
+        has_finished_steps |= exit_code < 0 and main_work == MainWork.NONE
         return WorkerEnd(
             exit_code=exit_code,
             has_joined=rank.has_joined and (report is None or not report.lacks_state),
@@ -411,8 +411,8 @@ class LocalWorkers:
 
 def _why_main_work_is_undone(rank: Rank) -> str:
     """Return why the job fails for a worker that has died after the job's end; empty unless it was the main one."""
-    if (is_work_left := rank.process.mailbox.newest(Topic.MAIN_WORK_LEFT)) is not None:
-        return MAIN_LEFT_UNDONE + SAVE_IN_BLOCK if is_work_left else ""
+    if (main_work := rank.process.mailbox.newest(Topic.MAIN_WORK)) is not None:
+        return MAIN_LEFT_UNDONE + SAVE_IN_BLOCK if main_work == MainWork.UNREPEATABLE else ""
     # Of other workers, only the main one asks for a successor.
     return MAIN_LEFT_UNDONE if successor.variables_after(rank.process.mailbox, {}) else ""
 
