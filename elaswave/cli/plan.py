@@ -280,7 +280,7 @@ def _facts(config: Config, footprint: Footprint, before: Forecast, after: Foreca
             f"and {size(moved.weight_bytes)} of weights"
         )
         lines.append(memory_after_failure(before.memory, after.memory, runtime_bytes(config, after.view)))
-    peak = peak_of_join(config, footprint, after.memory, before.memory) + runtime_bytes(config, before.view)
+    peak = peak_of_join(after.memory, before.memory) + runtime_bytes(config, before.view)
     lines.append(f"join: up to {size(peak)} of memory when the job grows from {survivors} to {total} workers")
     if survivors < config.elasticity.min_workers:
         lines.append(f"paused: elasticity.min_workers = {config.elasticity.min_workers}; the job waits for workers")

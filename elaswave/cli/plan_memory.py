@@ -8,7 +8,7 @@ from rich.text import Text
 
 from elaswave.base.formatting import size
 from elaswave.base.topology import View
-from elaswave.config import Config, SnapshotMode
+from elaswave.config import Config
 from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory
 
 # Proportional set sizes with torch's build for CPUs. A node has the agent, the fork server and the libraries' code.
@@ -17,7 +17,7 @@ NODE_BYTES = 400 << 20
 PURPOSES = {
     "weights": "weights",
     "sums": "gradient sums",
-    "shard": "optimizer shard, two versions",
+    "shard": "optimizer shard",
     "snapshots": "snapshots",
     "passes": "activations and gradients",
     "checkpoint": "copy for a checkpoint",
@@ -55,13 +55,11 @@ def memory_table(
     notes = []
     if not footprint.has_activations:
         notes.append("Activations are not included, as those of this model can't be counted without its data.")
-    if config.snapshot.mode is SnapshotMode.STATE and any(worker.snapshots for worker in workers):
-        notes.append("--snapshot.mode=gradient keeps one version of each snapshot in place of two.")
     return [table, *map(Text, notes), Text()]
 
 
 def memory_after_failure(before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory], runtime: int) -> str:
-    """Describe the survivors' memory; they keep their old shards and snapshots until they have committed a step."""
+    """Describe the survivors' memory; they keep their old shards and snapshots until the next update."""
     peaks = [sum(memory) + before[worker].shard + before[worker].snapshots for worker, memory in after.items()]
     settled = sum(map(sum, after.values())) + runtime
     return (

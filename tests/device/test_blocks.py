@@ -161,13 +161,14 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
         device=DEVICE, weights=weights, refresh_device_weights=lambda: shown.refresh(weights), bind=lambda: None
     )
     job = SimpleNamespace(
-        shards=SimpleNamespace(layout=layout, index=0, optimizer=None),
+        shards=SimpleNamespace(layout=layout, index=0, optimizer=SimpleNamespace(host_slot=lambda: (slot, None))),
         stage=stage,
         buckets=lambda: [(0, key, group)],
         member=SimpleNamespace(collective_backend=SimpleNamespace(is_on=False)),
     )
     own = torch.cat([new[start:stop] for start, stop in layout.ranges(0)])
-    gather_weights(job, SimpleNamespace(tensors={MASTER: own}), 1)  # type: ignore[arg-type]
+    slot = SimpleNamespace(tensors={MASTER: own})
+    gather_weights(job, 1)  # type: ignore[arg-type]
     assert [what for what in told if what != "gathered"] == [f"shows {unit}" for unit in key]
     assert told.index("shows 1") < told.index("shows 2") - 1  # others were gathered in between
     assert told[-2:] == ["gathered", "shows 3"]

@@ -57,7 +57,7 @@ def train(*overrides: str) -> tuple[int, list[pretend.Counts], list[str]]:
         ["--training.precision=bf16", "--training.activation_checkpointing=true"],
         ["--optimizer.name=sgd", "--training.numerics=fast"],
         ["--optimizer.name=torch.optim:RAdam"],
-        ["--snapshot.mode=gradient", "--model.tied=true"],
+        ["--model.tied=true"],
     ],
 )
 def test_every_mode_has_the_bits_of_the_cpu(overrides: list[str]):
@@ -84,10 +84,12 @@ def test_modules_of_a_script_stay_its_own():
     assert all(map(torch.equal, trained("cpu"), trained("pretend")))
 
 
-def test_a_step_copies_the_new_state_out_and_nothing_of_it_in():
-    weights, (*_, before, after), _ = train()
-    assert after.bytes_out - before.bytes_out <= 12 * weights + 4096
-    assert after.bytes_in - before.bytes_in <= 65536
+@pytest.mark.parametrize(("copies", "bytes_out", "bytes_in"), [(0, 12, 0), (1, 12 + 16, 16)])
+def test_a_step_copies_the_new_state_out_and_only_snapshots_in(copies: int, bytes_out: int, bytes_in: int):
+    """A snapshot and its gradient pass through the device."""
+    weights, (*_, before, after), _ = train(f"--snapshot.copies={copies}")
+    assert after.bytes_out - before.bytes_out <= bytes_out * weights + 4096
+    assert after.bytes_in - before.bytes_in <= bytes_in * weights + 65536
 
 
 def test_the_device_is_ready_when_others_begin_to_wait_for_this_worker(monkeypatch: pytest.MonkeyPatch):

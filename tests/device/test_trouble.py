@@ -18,6 +18,7 @@ from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, make_shard
 from elaswave.state.zero.schema import MASTER
+from elaswave.state.zero.stepper import Update
 
 
 @pytest.fixture(autouse=True)
@@ -78,12 +79,12 @@ def test_a_recovery_that_waits_for_a_device_hears_of_a_newer_view():
         shard = make_shard(rule, ((0, 64),), job.device)
         assert isinstance(shard, DeviceOptimizer)
         shard.initialise(torch.ones(64))
-        new = shard.step(torch.ones(64, device=job.device), 1.0)
+        shard.step(Update(version=1, rows=[torch.ones(64, device=job.device)]))
         _hang(heard)
         with pytest.raises(PeerLost):
             shard.await_arrival(job.member.communicator.await_device)
         pretend.hang(hangs=False)
-        assert torch.equal(shard.state(new.version).tensors[MASTER], shard.device_slot(new).tensors[MASTER].cpu())
+        assert torch.equal(shard.state(1).tensors[MASTER], shard.on_device().tensors[MASTER].cpu())
     os.close(heard)
 
 

@@ -52,7 +52,6 @@ def test_seeds_go_through_all_that_a_job_can_be() -> None:
     assert {settings.fluid for settings in parallel} == {True, False}
     assert {settings.virtual_stages for settings in parallel} == {1, 2}
     assert len({settings.zero_layout for settings in parallel}) == 2
-    assert len({case.config.snapshot.mode for case in cases}) == 2
     assert len({case.config.training.activation_checkpointing for case in cases}) == 2
 
 

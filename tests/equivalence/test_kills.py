@@ -10,7 +10,6 @@ import pytest
 from support.combinations import only
 from support.training import Starter, check_rounds, digests, fault, history_of
 
-from elaswave.config import SnapshotMode
 from elaswave.run.events import Phase, StepPart
 
 
@@ -27,13 +26,12 @@ def test_two_at_once(starter: Starter, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("victims", only(([2], [1, 2]), of=[([2], [1, 2]), ([1, 2], [2])]), ids=str)
-@pytest.mark.parametrize("mode", SnapshotMode, ids=str)
 def test_a_committed_step_is_never_computed_again(
-    starter: Starter, folder: Path, mode: str, victims: tuple[list[int], list[int]]
+    starter: Starter, folder: Path, victims: tuple[list[int], list[int]]
 ) -> None:
-    """At the first of these points, the new state of the victims has not been sent to anybody."""
+    """At the first of these points, no snapshot has been stepped yet."""
     rounds = [fault(ranks, part, until=3) for part, ranks in zip(("snapshot", "forward", "backward"), cycle(victims))]
-    history = check_rounds(starter, folder, rounds, f"--snapshot.mode={mode}")
+    history = check_rounds(starter, folder, rounds)
     committed = {kill.step - 1 for kill in history.faults if kill.what == "kill"}
     assert {one.step for one in history.recovered if one.lost} == committed
 

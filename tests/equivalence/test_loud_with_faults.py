@@ -41,7 +41,7 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[in
             ["--parallelism.stages=2"],
             fault([2], "reduce", 1, nth=2, until=1) + fault([1], "forward", 3, nth=6, until=3),
         ),
-        (["--snapshot.mode=gradient"], fault([0], "vote", 3, nth=2, until=3) + fault([1], "gather", 5)),
+        ([], fault([0], "vote", 3, nth=2, until=3) + fault([1], "gather", 5)),
         ([], fault([2], "vote", 1) + fault([1], "commit", 3) + fault([0], "snapshot", 5)),
     ],
 )

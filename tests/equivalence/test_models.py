@@ -20,7 +20,6 @@ SAME_BITS = {
     "split backward": ("--parallelism.schedule", "1f1b-split"),
     "contiguous shards": ("--parallelism.zero_layout", "contiguous"),
     "waiting for state": ("--elasticity.background_migration", "false"),
-    "gradients replayed by neighbours": ("--snapshot.mode", "gradient"),
 }
 """Settings that change no bit of a run."""
 
@@ -87,8 +86,7 @@ def test_settings_together(starter: Starter, folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "words"),
-    [("deepseek_v3", ()), ("deepseek_v3", (*BF16, "--snapshot.mode", "gradient")), ("qwen3_moe", ()), ("llama", ())],
+    ("kind", "words"), [("deepseek_v3", ()), ("deepseek_v3", BF16), ("qwen3_moe", ()), ("llama", ())]
 )
 def test_a_loaded_model_survives_the_failure_of_a_stage(
     with_transformers: Starter, folder: Path, kind: str, words: tuple[str, ...]

@@ -16,16 +16,14 @@ CONFIG = """
 model = {{ layers = 2, width = 512, vocabulary = 8192, sequence_length = 8, tied = true }}
 training = {{ steps = 7, train_batch_size = 2, micro_batch_size = 1 }}
 parallelism = {{ stages = 2 }}
-snapshot = {{ mode = "{mode}" }}
 elasticity = {{ hang_s = {held_s} }}
 run = {{ callbacks = ["support.memory_log:MemoryLog"] }}
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["gradient", "state"])
-def test_workers_take_the_planned_memory_before_and_after_a_failure_and_in_a_join(starter, folder, mode):
-    text = CONFIG.format(mode=mode, held_s=HELD_S)
+def test_workers_take_the_planned_memory_before_and_after_a_failure_and_in_a_join(starter, folder):
+    text = CONFIG.format(held_s=HELD_S)
     faults = fault([0], "forward", 5, what="hold", for_s=HELD_S) + fault([1], "forward", 3)
     with MiniJob(starter, folder, config=text, faults=faults, replace=False) as job:
         assert job.ended(WAIT_TIMEOUT_S) is not None
@@ -48,4 +46,4 @@ def test_workers_take_the_planned_memory_before_and_after_a_failure_and_in_a_joi
             "between two steps, workers need less than at the peak"
         )
     first_step = min(int(path.name.split("-")[1]) for path in folder.glob(f"peak-*-{newcomer}"))
-    assert sum(taken("peak", first_step)) == pytest.approx(peak_of_join(config, footprint, shrunk, whole), rel=0.2)
+    assert sum(taken("peak", first_step)) == pytest.approx(peak_of_join(shrunk, whole), rel=0.2)

@@ -8,7 +8,6 @@ from itertools import product
 import pytest
 from support.training import digests_alone, fault, in_rounds, with_standbys
 
-from elaswave.config import SnapshotMode
 from elaswave.run.events import Kind, Phase, StepPart
 
 WORKERS = 4
@@ -17,15 +16,12 @@ APART = 3
 """Steps from one round of faults to the next, of which a round may reach into the second."""
 
 
-@pytest.mark.draw(1, each="mode")
-@pytest.mark.parametrize("mode", [SnapshotMode.STATE, pytest.param(SnapshotMode.GRADIENT, marks=pytest.mark.slow)])
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("parts", [[*StepPart][1::2], pytest.param([*StepPart][::2], marks=pytest.mark.slow)])
 @pytest.mark.parametrize("stages", GRIDS)
-def test_in_every_part_of_a_step(starter, folder, reference, stages, parts, mode):
+def test_in_every_part_of_a_step(starter, folder, reference, stages, parts):
     faults = "".join(fault([(number + 1) % WORKERS], part, number + 2) for number, part in enumerate(parts))
-    trained, events = with_standbys(
-        starter, folder, faults, f"--parallelism.stages={stages}", f"--snapshot.mode={mode}"
-    )
+    trained, events = with_standbys(starter, folder, faults, f"--parallelism.stages={stages}")
     assert trained == reference
     assert {event["choice"] for event in events if event["kind"] == Kind.RECOVERY and event["lost"]} == {"swap"}
 

@@ -20,15 +20,12 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> History
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("phases", "mode"),
-    [(("backward", "commit"), "state"), (("vote", "snapshot"), "state"), (("step", "snapshot"), "gradient")],
-)
+@pytest.mark.parametrize("phases", [("backward", "commit"), ("vote", "snapshot"), ("step", "snapshot")])
 def test_stages_that_lose_workers_count_the_same_targets(
-    starter: Starter, folder: Path, alone: History, phases: tuple[str, str], mode: str
+    starter: Starter, folder: Path, alone: History, phases: tuple[str, str]
 ) -> None:
     faults = fault([1], phases[0], 2) + fault([1, 2], phases[1], 4)
-    options = {"config": uneven.TOML, "faults": faults, "overrides": ["--snapshot.mode", mode]}
+    options = {"config": uneven.TOML, "faults": faults}
     history = history_of(starter, folder, workers=4, **options)
     assert digests(history) == digests(alone)
     assert steps_of(history) == steps_of(alone)

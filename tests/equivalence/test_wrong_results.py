@@ -349,7 +349,6 @@ def healthy_layers(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
 
 
 SAVES = "--checkpoint.every_steps=2"
-HOLDERS_STEP = "--snapshot.mode=gradient"
 
 
 @pytest.mark.slow
@@ -358,7 +357,7 @@ HOLDERS_STEP = "--snapshot.mode=gradient"
     [
         (3, [], "step = 1", "gradients", 1),
         (6, [SAVES, EACH_STEP, "--parallelism.stages=2"], "step = 15", "gradients", None),
-        (3, [SAVES, HOLDERS_STEP], 'step = 14\noperations = "optimizer"', "weights", 14),
+        (3, [SAVES], 'step = 14\noperations = "optimizer"', "weights", 14),
     ],
 )
 def test_a_job_of_layers_names_the_worker_and_goes_back(
@@ -374,7 +373,7 @@ def test_a_job_of_layers_names_the_worker_and_goes_back(
 
 @slow
 def test_layers_that_cannot_go_back_go_on_with_the_state_of_the_holders(job: TrainJob):
-    settings = HOLDERS_STEP, "--snapshot.scrub_steps=1", "--elasticity.recheck=0.001"
+    settings = "--snapshot.scrub_steps=1", "--elasticity.recheck=0.001"
     train_layers(job, 3, *settings, fault='step = 20\noperations = "optimizer"')
     assert findings(job) == [("processor", "weights", 1)]
     assert build_report(job.history()).failures == ("possibly corrupted from step 1",)

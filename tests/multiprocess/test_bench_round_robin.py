@@ -116,7 +116,7 @@ def test_all_contenders_train_the_same(tmp_path):
     assert list(result.contenders) == names
     assert all(metrics["step_ms"].n == 1 for metrics in result.contenders.values())
     bare = result.contenders[FAST + NO_SNAPSHOTS]["snapshots_mib"].median
-    assert result.contenders[EXACT]["snapshots_mib"].median > bare > 0
+    assert result.contenders[EXACT]["snapshots_mib"].median > bare == 0
 
 
 @pytest.mark.slow

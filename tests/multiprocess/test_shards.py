@@ -1,4 +1,4 @@
-"""Real processes: shards, copies and restores through a death right after a commit and through a join."""
+"""Real processes: shards, copies and restores through a death right behind a step's barrier and through a join."""
 
 import functools
 import signal
@@ -6,6 +6,7 @@ from dataclasses import asdict
 
 import pytest
 import torch
+from support.optimizing import step_shard
 from support.ranks import Rank, start
 from support.rules import decaying
 
@@ -19,6 +20,7 @@ from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.snapshot_ring import RestorePlan, ShardOffer, choose, holders
 from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
+from elaswave.state.zero.stepper import Update
 
 LAYERS = (500_000, 400_123, 300_000, 77)
 SIZE = sum(LAYERS)
@@ -53,7 +55,7 @@ class Held:
 
     def apply_update(self) -> None:
         for copy in self.snapshots.copies.values():
-            if copy.has_unapplied_update:
+            if copy.update is not None and copy.update.version > copy.versions[0]:
                 copy.apply_update()
 
     def offers(self) -> list[ShardOffer]:
@@ -102,17 +104,15 @@ def restore(group: Group, old: Held | None) -> tuple[Held, int]:
 
 
 def train(me: Rank, held: Held, last: int, *, repeat: bool) -> None:
-    while held.optimizer.committed < last:
-        step = held.optimizer.committed + 1
-        given = pick(gradient(step), held.optimizer.ranges)
-        slot = held.optimizer.step(given, SCALE)
-        held.snapshots.start_update(step, slot.scalars, given[None], SCALE)
-        held.snapshots.finish()
+    """Holders `repeat` each step, or get the new state, as those do that round differently."""
+    for step in range(held.optimizer.versions[0] + 1, last + 1):
+        update = Update(version=step, rows=[pick(gradient(step), held.optimizer.ranges)], scale=SCALE)
+        held.snapshots.send_update(update, lambda _: None)
         me.communicator.group("world").barrier()
-        held.optimizer.commit()
         if step == FATAL_STEP and me.rank == VICTIM:
-            me.tell(committed=True)
+            me.tell(decided=True)
             signal.pause()
+        held.optimizer.step(update)
         if repeat:
             held.apply_update()
         else:
@@ -131,8 +131,7 @@ def reference() -> int:
     optimizer = ShardedOptimizer(RULE, ((0, SIZE),))
     optimizer.initialise(torch.linspace(-1, 1, SIZE))
     for step in range(1, 8):
-        optimizer.step(gradient(step), SCALE)
-        optimizer.commit()
+        step_shard(optimizer, gradient(step), SCALE)
     return digest(optimizer.ranges, optimizer.state().tensors)
 
 
@@ -151,8 +150,10 @@ def body(me: Rank, *, repeat: bool) -> dict:
             train_until_lost(me, held, repeat=repeat)
         held.snapshots.stop_transfer()
         held.apply_update()
+        if held.optimizer.versions != (FATAL_STEP,):  # it has missed the end of the barrier
+            step_shard(held.optimizer, pick(gradient(FATAL_STEP), held.optimizer.ranges), SCALE)
         held, moved = restore(me.enter(), held)
-        assert held.optimizer.committed == FATAL_STEP
+        assert held.optimizer.versions == (FATAL_STEP,)
         received.append(moved)
         train(me, held, 5, repeat=repeat)
         me.tell(settled=True)
@@ -163,11 +164,11 @@ def body(me: Rank, *, repeat: bool) -> dict:
     return {"digest": held.digest(), "copies": copies, "received": received, "expected": expected}
 
 
-@pytest.mark.parametrize(("repeat", "transport"), [(False, "auto"), (False, "shm"), (True, "auto"), (False, "tcp")])
-def test_a_death_after_a_commit_and_a_join_leave_every_bit(transport: str, *, repeat: bool) -> None:
+@pytest.mark.parametrize(("repeat", "transport"), [(True, "auto"), (True, "shm"), (False, "auto"), (True, "tcp")])
+def test_a_death_behind_the_barrier_and_a_join_leave_every_bit(transport: str, *, repeat: bool) -> None:
     with start(5, functools.partial(body, repeat=repeat), transport=transport) as ranks:
         ranks.view(range(4))
-        assert ranks.read(VICTIM) == {"committed": True}
+        assert ranks.read(VICTIM) == {"decided": True}
         ranks.kill(VICTIM)
         ranks.view([0, 1, 3])
         for rank in (0, 1, 3):

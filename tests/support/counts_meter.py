@@ -49,7 +49,7 @@ UNCOUNTED = NOTES | _codes(
     *(Communicator.wait, Communicator.poll, Communicator.edit, Communicator.await_links, Communicator.send_note),
     *(Inbox.post, Outbox.start, LayerTimer.note_message, Executor._work, NodeClient.wait_view),
     # by how far another thread is
-    *(Migration.progress, Migration.await_shard, Migration.finish, Recorder.emit),
+    *(Migration.progress, Migration.await_shard, Recorder.emit),
     # by the clock
     *(FaultRequests.poll, Newcomer.keep_up),
     # by what is installed, and on which machine

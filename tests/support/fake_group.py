@@ -1,9 +1,12 @@
 """A group of members in one process, driven one after the other: messages travel when somebody waits."""
 
 from collections import deque
+from collections.abc import Callable, Iterable
+from types import SimpleNamespace
 
 import torch
 
+from elaswave.base.device_copies import fetch_all
 from elaswave.errors import DeadlineExceeded, PeerLost
 
 
@@ -31,6 +34,16 @@ class FakeNetwork:
         self.bytes = self.posted = 0
         self._sends: dict[tuple[int, int, int], deque[FakeHandle]] = {}
         self._receives: dict[tuple[int, int, int], deque[FakeHandle]] = {}
+        self._calls: deque[Callable[[], object]] = deque()
+
+    def together(self, calls: Iterable[Callable[[], object]]) -> None:
+        """Make a collective call on several members: when one waits, the next one begins."""
+        self._calls.extend(calls)
+        self.let_others_run()
+
+    def let_others_run(self) -> None:
+        while self._calls:
+            self._calls.popleft()()
 
     def post(self, *, send: bool, key: tuple[int, int, int], tensor: torch.Tensor) -> FakeHandle:
         handle = FakeHandle(tensor)
@@ -62,6 +75,7 @@ class FakeGroup:
         self.network, self.rank = network, rank
         self.name, self.epoch = "fake", 1
         self.members, self.size = network.members, len(network.members)
+        self.communicator = SimpleNamespace(read=fetch_all, await_device=torch.Event.synchronize)
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, low_priority: bool = False) -> FakeHandle:
         return self.network.post(send=True, key=(self.rank, dst, tag), tensor=tensor)
@@ -73,6 +87,7 @@ class FakeGroup:
         self.network.progress()
 
     def wait(self, handles: Handles) -> None:
+        self.network.let_others_run()
         self.network.progress()
         pending = [handles] if isinstance(handles, FakeHandle) else handles
         if all(handle.done for handle in pending):

@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import MASTER
+from elaswave.state.zero.stepper import Update
 
 
 def gradients(size: int, steps: int) -> list[torch.Tensor]:
@@ -34,19 +35,24 @@ def run_attempts(job: Any, model: Any, optimizer: Any) -> None:
             optimizer.step()
 
 
+def step_shard(shard: ShardedOptimizer, gradient: torch.Tensor, scale: float = 1.0, **how: Any) -> Update:
+    """Take a shard to its next version, and return the update that has done so."""
+    update = Update(version=shard.versions[0] + 1, rows=[gradient], scale=scale, **how)
+    shard.step(update)
+    return update
+
+
 def check_moved_shard(rule: Any, whole: nn.Parameter, steps: list[torch.Tensor], moment: int) -> Any:
     """Check that a shard that is cut out after `moment` steps ends with the bits of `whole`, and return its state."""
     before = ShardedOptimizer(rule, ((0, 200),))
     before.initialise(fresh(200).detach())
     for gradient in steps[:moment]:
-        before.step(gradient)
-        before.commit()
+        step_shard(before, gradient)
     after = ShardedOptimizer(rule, ((30, 90), (121, 150)))
     for kind, tensor in after.staging().tensors.items():
         tensor.copy_(torch.cat([before.state().tensors[kind][a:b] for a, b in after.ranges]))
     after.adopt(moment, before.state().scalars)
     for gradient in steps[moment:]:
-        after.step(torch.cat([gradient[a:b] for a, b in after.ranges]))
-        after.commit()
+        step_shard(after, torch.cat([gradient[a:b] for a, b in after.ranges]))
     assert torch.equal(after.state().tensors[MASTER], torch.cat([whole.detach()[a:b] for a, b in after.ranges]))
     return after.state().tensors

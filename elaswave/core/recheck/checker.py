@@ -13,7 +13,7 @@ What is compared, and when:
 - Those of a sharded model: in checked steps, by the holders of snapshots; of large parameter groups one parameter in
   16, each time another. A checked step also compares the optimizer's results, unless the step is repeated, or the
   optimizer is on CPUs and has hooks of the script's.
-- Those of a pipeline: every `snapshot.scrub_steps`, with `snapshot.mode = "gradient"`.
+- Those of a pipeline: every `snapshot.scrub_steps`.
 
 A framework's own engine has no check.
 

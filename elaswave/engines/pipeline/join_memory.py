@@ -3,11 +3,9 @@
 They check that before they ask for a rank, so the members notice nothing of a join that is declined. Only this machine
 is checked: the members on others hand state over, and so need about as much as before, or less.
 
-A join needs about as much as the larger job. The members first free the previous version of their shards and snapshots,
-so they have one version in the old layout and one in the new. They free the old layout as soon as all have the new one,
-before the optimizer's step. With `snapshot.mode = "gradient"` that is a little more than a healthy step needs. A shard
-that is stepped on a GPU keeps both versions meanwhile, there and in pinned memory. `elaswave plan --lose` estimates the
-join that brings these ranks back: for a second node of two workers, with `--workers 4 --per-node 2 --lose 2 3`.
+A join needs as much as the larger job, and the members' old shards and snapshots besides. They free these as soon as
+all have the new layout, before the optimizer's step. `elaswave plan --lose` estimates the join that brings these ranks
+back: for a second node of two workers, with `--workers 4 --per-node 2 --lose 2 3`.
 
 New workers must leave the same reserve as a standby, in the machine and in its control groups. They look again every 2
 s, and are not restarted once they have given up. For activations, a new worker is expected to need what the members in
@@ -30,7 +28,14 @@ from elaswave.base import host_memory
 from elaswave.base.clock import Deadline
 from elaswave.base.formatting import counted, size
 from elaswave.base.topology import MACHINE_DIGITS, View, ViewMember
-from elaswave.engines.pipeline.planner.memory import Footprint, LayerMemory, WorkerMemory, memory_of, peak_of_join
+from elaswave.engines.pipeline.planner.memory import (
+    FLOAT_BYTES,
+    Footprint,
+    LayerMemory,
+    WorkerMemory,
+    memory_of,
+    peak_of_join,
+)
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.errors import DeadlineExceeded, RefusedError
 from elaswave.launch.agent.standby_room import room_in
@@ -83,7 +88,7 @@ def _why_no_room(engine: "PipelineEngine", view: View, num_newcomers: int) -> st
         host = client.host_id[:MACHINE_DIGITS] if pool.is_machine else client.host_id
         in_pool = {peer.worker_id: after[peer.worker_id] for peer in grown.members if peer.host_id.startswith(host)}
         taken_bytes = sum(sum(before.get(worker_id, ())) for worker_id in in_pool)
-        needed_bytes = peak_of_join(engine.member.config, footprint, before, in_pool) + unplanned_bytes - taken_bytes
+        needed_bytes = peak_of_join(before, in_pool) + unplanned_bytes - taken_bytes
         room = room_in([pool], are_workers_measured=True)
         if num_newcomers and needed_bytes > max(0, room.spare_bytes):
             return (
@@ -120,7 +125,11 @@ def _planned_memory(engine: "PipelineEngine", footprint: Footprint, view: View) 
     planned = memory_of(config, footprint, make_plan(config, None, view, footprint.profile))
     if engine.member.device_kind == "cpu":
         return planned
-    return {worker_id: memory._replace(sums=0, passes=0) for worker_id, memory in planned.items()}
+    with_gradient = 1 + FLOAT_BYTES / footprint.state_bytes  # the sums on a device lend no memory to the snapshots
+    return {
+        worker_id: memory._replace(sums=0, passes=0, snapshots=round(memory.snapshots * with_gradient))
+        for worker_id, memory in planned.items()
+    }
 
 
 def _unplanned_bytes(neighbours: Sequence[ViewMember], planned: Mapping[str, WorkerMemory]) -> int:

@@ -4,8 +4,8 @@ Before a randomly drawn step, several teams compute the same micro-batch, while 
 needs no further memory. A team is one pipeline of workers; if there is only one, it computes the micro-batch twice.
 Digests are linear, so those of a team's members add up to the same, however the team divides the layers.
 
-Holders of snapshots that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the
-next comparison of the snapshots shows it.
+Holders of snapshots repeat the optimizer's step, and so check its owner: a wrong step stays in the owner's state, so
+the next comparison of the snapshots shows it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,7 +15,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from elaswave.communicator.group import Group
-from elaswave.config import SnapshotMode
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.member import Member
 from elaswave.core.recheck.checker import CorruptionChecker, CorruptionResponse, RecomputedBatch
@@ -288,13 +287,13 @@ class PipelineRechecks:
         """
         member = self._member
         snapshot = member.config.snapshot
-        if not (self.is_on and self.referee.share and snapshot.mode is SnapshotMode.GRADIENT):
+        if not (self.is_on and self.referee.share):
             return
         engine = self._engine
         shards = engine.shards
         step = member.step
         own_copies = [shard for shard, copy in shards.snapshots.copies.items() if step in copy.versions]
-        own_digests = [(shard, shards.digest(shard, step)) for shard in own_copies]
+        own_digests = [(shard, shards.snapshot_digest(shard, step)) for shard in own_copies]
         conditions = repr([describe_machine(member.device), engine.optimizer_handle.rates(step)])
         digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)
         announced = [*shards.digests[step]]

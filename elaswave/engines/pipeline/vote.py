@@ -25,8 +25,8 @@ from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard
 from elaswave.state.numerics.norm import LIMBS
-from elaswave.state.zero.optimizer import runs_in_shard
 from elaswave.state.zero.schema import MASTER
+from elaswave.state.zero.stepper import runs_in_shard
 
 if TYPE_CHECKING:
     from elaswave.engines.pipeline.sharded_state import LocalShards
@@ -90,11 +90,13 @@ class CommitReport(NamedTuple):
     """A member's report after it has computed its new shard; the reports of all members commit the step.
 
     Attributes:
-        was_damaged: the member's shard was damaged before the step, so it has discarded the new one.
+        is_spoiled: the member has no new shard, as the old one was damaged or its optimizer has failed.
+        vetoes: the holders of its snapshots can't make the new shard either.
     """
 
     is_writing: bool
-    was_damaged: bool
+    is_spoiled: bool
+    vetoes: bool
     mhz: int
 
 

@@ -1,4 +1,4 @@
-"""What it costs per step to keep snapshots of the optimizer state on neighbours: both modes, one and two.
+"""What it costs per step to keep snapshots of the optimizer state on one neighbour, and on two.
 
 With `--sizes`, each worker has 16 tokens in a step.
 """
@@ -7,10 +7,9 @@ import argparse
 import operator
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 from elaswave.cli.arguments import int_at_least
-from elaswave.config import Config, SnapshotMode, from_mapping, load
+from elaswave.config import Config, from_mapping, load
 from elaswave.engines.selection import pipeline_of
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.harness.result import Measured, Result, at_most, paired_ratios, spread, summary
@@ -19,7 +18,7 @@ from elaswave.lab.bench.workloads import sizes
 from elaswave.lab.bench.workloads.trainers import PipelineTrainer, node_service
 
 NONE = "no copies"
-DEFAULT = "state, 2 copies"
+DEFAULT = "2 copies"
 GOAL = 1.02
 TIMES = ("step_ms", "cpu_per_worker_ms")
 
@@ -42,7 +41,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
     steps = arguments.repetitions * (arguments.steps + 1) + 3  # of each job, with its warm-up steps
     return (
         sum(8 + 0.3 * millions + 2 * steps * (0.02 + 0.012 * millions) for millions in arguments.sizes)
-        or 5 + steps * 1.5
+        or 5 + steps * 0.9
     )
 
 
@@ -137,19 +136,16 @@ class SnapshotTrainer(PipelineTrainer):
         """Return the MiB that this worker sends to its neighbours per step for snapshots, computed from its shard."""
         shards = pipeline_of(self.job).shards
         settings = self.job.member.config.snapshot
-        state_bytes = shards.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
-        sent_bytes = state_bytes + 4 * shards.optimizer.num_elements  # the float32 gradient is sent in both modes
+        sent_bytes = 4 * shards.optimizer.num_elements  # the float32 gradient
         return {"sent_per_worker_mib": sent_bytes * min(settings.copies, shards.layout.num_shards - 1) / 2**20}
 
 
 def contenders(base: Config) -> dict[str, Config]:
-    """Return a config for each job: without snapshots, and with one or two in both modes.
+    """Return a config for each job: without snapshots, and with one or two.
 
     No config has an end of its own.
     """
-    settings: dict[str, dict[str, Any]] = {NONE: {"copies": 0}}
-    for mode in SnapshotMode:
-        settings |= {f"{mode}, 1 copy": {"copies": 1, "mode": mode}, f"{mode}, 2 copies": {"copies": 2, "mode": mode}}
+    settings = {NONE: {"copies": 0}, "1 copy": {"copies": 1}, DEFAULT: {"copies": 2}}
     values = base.model_dump(mode="json")
     values["training"]["steps"] = 1_000_000
     values["elasticity"]["spares"] = 0

@@ -333,7 +333,7 @@ def combine(digests: Iterable[int]) -> int:
     return sum(digests) & MASK
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=4096)  # a shard is digested in blocks
 def _block_segments(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
     """Split element ranges at the hash's block boundaries; return the segments, and their total number of elements.
 

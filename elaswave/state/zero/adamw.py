@@ -14,17 +14,7 @@ import torch
 from elaswave.base.kernels import loops
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
-NO_CHANGE = {  # factors of an update that changes nothing
-    "scale": 0.0,
-    "decay": 1.0,
-    "first_weight": 0.0,
-    "second_decay": 1.0,
-    "second_weight": 0.0,
-    "root": 1.0,
-    "eps": 1.0,
-    "rate": 0.0,
-}
-Shard = tuple[torch.Tensor, Mapping[str, torch.Tensor], torch.Tensor | None]
+Shard = tuple[torch.Tensor, Mapping[str, torch.Tensor], torch.Tensor]
 """Values of parameters, their state per element, and their gradient; all flat, or all in the parameter's shape."""
 
 
@@ -59,26 +49,18 @@ class AdamW(torch.optim.Optimizer):
                     values = (parameter, self._state_of(parameter), parameter.grad)
                     single_group = {**group, "params": [parameter]}
                     whole_range = torch.tensor([[0, parameter.numel()]])
-                    self._update(before=values, after=values, ranges=whole_range, group=single_group, scale=1.0)
+                    self._update(values, whole_range, single_group, scale=1.0)
         return loss
 
     @torch.no_grad()
-    def step_shard(self, before: Shard, after: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:
-        """Update a shard of many parameters at once, without changing its input.
+    def step_shard(self, shard: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:
+        """Update a shard of many parameters at once; its gradient may be fixed-point sums, and is not changed.
 
-        Args:
-            before: the input shard; its gradient may be fixed-point sums.
-            after: the output shard; a gradient tensor there, if any, receives the scaled gradient.
-            group_ranges: the elements of each parameter group, (s, 2) int64 begin and end, whose first parameter holds
-            the
-                step count for all of it. One more entry, if there is one, has the elements of no group: they are copied
-                unchanged.
+        `group_ranges` has the elements of each parameter group, (s, 2) int64 begin and end. The group's first parameter
+        holds the step count for all of them.
         """
-        count = len(self.param_groups)
-        for group, ranges in zip(self.param_groups, group_ranges[:count], strict=True):
-            self._update(before, after, ranges, group, scale)
-        for ranges in group_ranges[count:]:
-            loops.adamw(_tensors(before), _tensors(after), ranges, **NO_CHANGE)
+        for group, ranges in zip(self.param_groups, group_ranges, strict=True):
+            self._update(shard, ranges, group, scale)
 
     def _state_of(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
         state = self.state[parameter]
@@ -87,10 +69,8 @@ class AdamW(torch.optim.Optimizer):
             state.update((moment, torch.zeros_like(parameter)) for moment in MOMENTS)
         return state
 
-    def _update(
-        self, before: Shard, after: Shard, ranges: torch.Tensor, group: Mapping[str, Any], scale: float
-    ) -> None:
-        """Count a step of one parameter group, and write the update of its elements from `before` to `after`.
+    def _update(self, shard: Shard, ranges: torch.Tensor, group: Mapping[str, Any], scale: float) -> None:
+        """Count a step of one parameter group, and update its elements in place.
 
         `ranges`: the (begin, end) of these elements. `scale` multiplies the gradient.
         """
@@ -99,9 +79,11 @@ class AdamW(torch.optim.Optimizer):
         step = group_state["step"].item()
         beta1, beta2 = group["betas"]
         lr = float(group["lr"])
+        values, state, gradient = shard
+        tensors = values, *(state[moment] for moment in MOMENTS)
         loops.adamw(
-            _tensors(before),
-            _tensors(after),
+            (*tensors, gradient),
+            tensors,
             ranges,
             scale=scale,
             decay=1 - lr * group["weight_decay"],
@@ -112,9 +94,3 @@ class AdamW(torch.optim.Optimizer):
             eps=group["eps"],
             rate=lr / (1 - beta1**step),
         )
-
-
-def _tensors(shard: Shard) -> tuple[torch.Tensor, ...]:
-    values, state, gradient = shard
-    moments = (state[moment] for moment in MOMENTS)
-    return (values, *moments) if gradient is None else (values, *moments, gradient)

@@ -5,31 +5,24 @@ count, differs from that of its group: it lags. A weight is named by its range a
 the same scalars, so they reach snapshots, new layouts and checkpoints like the groups' own.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
-from elaswave.base.ranges import Range, Ranges
+from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import Scalars
 
 SKIP_PREFIX = "skip."
 SKIPS = f"{SKIP_PREFIX}on"
 """Name of the scalar that is true if the training skips; one that an earlier release began steps with zeros instead."""
-SKIPPED_PREFIX = f"{SKIP_PREFIX}last."  # then a weight that was skipped in the step which made this version
 LAGGING_PREFIX = f"{SKIP_PREFIX}state."  # then a weight that lags, a dot, and the name of one of its scalars
 
 
-def skip_scalars(skipped: Iterable[Range], lagging: Mapping[Range, Scalars]) -> Scalars:
-    """Return the scalars that record the weights which a step has skipped, and the state of those that lag after it."""
-    marks = {f"{SKIPPED_PREFIX}{start}-{stop}": True for start, stop in skipped}
-    return marks | {
+def lagging_scalars(lagging: Mapping[Range, Scalars]) -> Scalars:
+    """Return the scalars that record the state of the weights that lag."""
+    return {
         f"{LAGGING_PREFIX}{start}-{stop}.{name}": value
         for (start, stop), state in lagging.items()
         for name, value in state.items()
     }
-
-
-def skipped_in(scalars: Scalars) -> Ranges:
-    """Return the weights that were skipped in the step which led to these scalars."""
-    return tuple(map(_range_in, _with_prefix(scalars, SKIPPED_PREFIX)))
 
 
 def lagging_in(scalars: Scalars) -> dict[Range, dict[str, float | int | bool | None]]:

@@ -8,7 +8,7 @@ more than half of the members, the others keep more copies, so that every shard 
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 import numpy as np
@@ -27,13 +27,17 @@ FLAW_WEIGHTS = np.array([27, 9, 3, 1])
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardOffer:
-    """A complete shard of some layout and step (`version`) that a survivor has, as its owner or as a copy."""
+    """A complete shard of some layout and step (`version`) that a survivor has, as its owner or as a copy.
+
+    A copy isn't exact if its holder has repeated the owner's last step, but rounds differently.
+    """
 
     layout_epoch: int
     num_shards: int
     shard: int
     version: int
     owner: bool
+    is_exact: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,7 +112,7 @@ def at_risk(domains: Sequence[str], held: Sequence[Sequence[int]]) -> tuple[int,
 
 def with_owners(worker_ids: Sequence[str], held: Sequence[Sequence[int]]) -> list[list[str]]:
     """Return for each member's shard the ids of all workers that have it; `held` is the result of `holders`."""
-    return [[worker_ids[member] for member in (owner, *others)] for owner, others in enumerate(held)]
+    return [[worker_ids[member] for member in dict.fromkeys((owner, *others))] for owner, others in enumerate(held)]
 
 
 def _move_copies_out_of_domain(holders_by_owner: list[tuple[int, ...]], domain_of: np.ndarray, copies: int) -> None:
@@ -208,9 +212,12 @@ def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostStat
     # By (version, layout), then by shard: (is a copy, worker id), so that owners sort first.
     by_state: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
     num_shards: dict[int, int] = {}
+    exact = {replace(offer, owner=False) for row in offers.values() for offer in row if offer.is_exact}
     for worker in sorted(offers):
         for offer in offers[worker]:
             shards = by_state.setdefault((offer.version, offer.layout_epoch), {})
+            if not offer.is_exact and (offer.shard in shards or replace(offer, is_exact=True) in exact):
+                continue  # all sources of a shard must have the same bits
             shards.setdefault(offer.shard, []).append((not offer.owner, worker))
             if num_shards.setdefault(offer.layout_epoch, offer.num_shards) != offer.num_shards:
                 raise ValueError(f"offers disagree on the number of shards of layout {offer.layout_epoch}")

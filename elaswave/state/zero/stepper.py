@@ -1,174 +1,269 @@
-"""Lets a torch optimizer step some parts of a flat shard, as if they were its parameters."""
+"""Lets any elementwise torch optimizer step a flat shard in place, block by block.
 
-from collections.abc import Mapping, Sequence
-from itertools import chain
-from typing import Any, Protocol, runtime_checkable
+Blocks keep an optimizer's temporary tensors small, and on a CPU all its passes and the digests find their elements in
+the cache. A snapshot in host memory passes through its holder's device in blocks. Each block gets a new optimizer,
+whose parameters are views of it.
+"""
+
+import sys
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from elaswave.base.tensor_blocks import Scalars
-from elaswave.state.zero.adamw import Shard
-from elaswave.state.zero.schema import FRESH, MASTER, Options, UpdateRule, group_marks, tiny_optimizer
+from elaswave.base.device import CPU
+from elaswave.base.grouping import grouped
+from elaswave.base.kernels.loops import to_float
+from elaswave.base.ranges import Range, Ranges, count, intersect, join
+from elaswave.base.tensor_blocks import Scalars, ShardSlot
+from elaswave.communicator.spans import blocks
+from elaswave.state.numerics.digests import digest_of_all
+from elaswave.state.zero.schema import FRESH, MASTER, Options, UpdateRule, group_marks
+from elaswave.state.zero.skipping import lagging_in, lagging_scalars
 
-Run = tuple[int, int]  # the first element of a part of a shard, and the one after its last
-Views = list[tuple[nn.Parameter, dict[str, torch.Tensor]]]  # every parameter with its part of every tensor of a slot
+Tensors = Mapping[str, torch.Tensor]  # flat, by kind
+Views = Mapping[nn.Parameter, Tensors]  # every parameter with its part of every tensor; a sentinel has none
+Look = Callable[[Sequence[Range], Tensors], object]  # gets the global ranges of a block, and its tensors
+Runs = Sequence[torch.Tensor]  # for each parameter group (s, 2) int64: where its parts of a block begin and end
+
+HOST_BLOCK = 1 << 19  # elements that are stepped at a time
+DEVICE_BLOCK = 1 << 24
+TRIAL_ELEMENTS = 4096  # of each parameter group
+TRIAL_STEPS = 2
 
 
-@runtime_checkable
-class StepsShard(Protocol):
-    """An optimizer that can step a whole shard at once, without changing its input."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Update:
+    """All that is needed to make a `version` of a shard from the one before.
 
-    def step_shard(self, before: Shard, after: Shard, group_ranges: Sequence[torch.Tensor], scale: float) -> None:
-        """Update a shard, see `AdamW.step_shard`. Each group has one parameter, which only holds the scalars."""
-        ...
+    Attributes:
+        rows: the reduced gradient, as float32 or fixed-point sums; then the weights to start from, if these aren't
+            those of the version before. They are not changed.
+        scale: a factor on the gradient, as for clipping.
+        skipped: the global range of each weight of the model that has no gradient, and so keeps its state.
+        scalars: state that is not the optimizer's, to be stored with the version.
+    """
+
+    version: int
+    rows: Sequence[torch.Tensor]
+    scale: float = 1.0
+    skipped: Sequence[Range] = ()
+    scalars: Scalars = field(default_factory=dict)
+
+
+class Cohort(NamedTuple):
+    """Weights that are stepped together, as their scalar state, such as the step count, is equal within each group."""
+
+    ranges: Ranges
+    scalars: Scalars
+    lagging: Sequence[Range] = ()  # its weights, unless it is the cohort of all that don't lag
 
 
 class Stepper:
-    """Steps the parts of a shard whose scalar state, such as the step count, is the same within each parameter group.
+    """Steps states of the elements `ranges`, computing on `device`."""
 
-    Args:
-        runs_by_group: the parts to step in each group.
-        unchanged: the parts that an optimizer which `StepsShard` only copies.
-        device: where the shard is stepped.
-    """
-
-    def __init__(
-        self, rule: UpdateRule, runs_by_group: Sequence[Sequence[Run]], unchanged: Sequence[Run], device: torch.device
-    ) -> None:
-        """Make a parameter for each run, unless the optimizer steps whole shards."""
+    def __init__(self, rule: UpdateRule, ranges: Sequence[Range], device: torch.device = CPU) -> None:
         self._rule = rule
-        # one dummy element per group: it keeps the group's scalars even if the shard has no part of the group
-        self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in runs_by_group]
-        for sentinel in self._sentinels:
+        self._device = device
+        self._block_size = HOST_BLOCK if device == CPU else DEVICE_BLOCK
+        # An empty shard has a block, too, as it keeps the optimizer's scalars.
+        self._blocks = [join(block) for (block,) in blocks([ranges], self._block_size)] or [()]
+        self._runs_by_block = lru_cache(maxsize=1)(self._find_runs)
+
+    @torch.no_grad()
+    def apply(self, slot: ShardSlot, update: Update, looks: tuple[Look, Look] | None = None) -> None:
+        """Overwrite a state with its next version; `looks` see each block before and after its step.
+
+        With a device, the state is complete when the present stream has done its work. An error leaves no version.
+        """
+        assert slot.version == update.version - 1
+        slot.version = None
+        rule = self._rule
+        options = rule.options(update.version)
+        cohorts, lagging = self._cohorts(slot.scalars, update.skipped)
+        runs_by_cohort = [self._runs_by_block(cohorts[0].ranges), *(self._find_runs(c.ranges) for c in cohorts[1:])]
+        stepped: dict[int, Scalars] = {}  # the new scalars of each cohort, which are the same in every block
+        for number, ranges in enumerate(self._blocks):
+            place = slice(number * self._block_size, number * self._block_size + count(ranges))
+            stored = {kind: tensor[place] for kind, tensor in slot.tensors.items()}
+            tensors = {kind: tensor.to(self._device, non_blocking=True) for kind, tensor in stored.items()}
+            gradient, *start = (row[place].to(self._device, non_blocking=True) for row in update.rows)
+            if looks:
+                looks[0](ranges, tensors)
+            if start:
+                tensors[MASTER].copy_(start[0])
+            for index, (cohort, runs) in enumerate(zip(cohorts, runs_by_cohort, strict=True)):
+                if index not in stepped or any(map(len, runs[number])):
+                    stepped[index] = step_block(rule, tensors, gradient, update.scale, runs[number], options, cohort)
+            if looks:
+                looks[1](ranges, tensors)
+            if slot.raw.is_cpu and self._device != CPU:
+                for kind, tensor in stored.items():
+                    tensor.copy_(tensors[kind], non_blocking=True)
+        for index, cohort in enumerate(cohorts):
+            lagging |= {weight: self._state_of(weight, stepped[index]) for weight in cohort.lagging}
+        still_lagging = {
+            weight: state for weight, state in sorted(lagging.items()) if state != self._state_of(weight, stepped[0])
+        }
+        slot.scalars = {**stepped[0], **lagging_scalars(still_lagging), **update.scalars}
+        slot.version = update.version
+
+    def _cohorts(self, scalars: Scalars, skipped: Sequence[Range]) -> tuple[list[Cohort], dict[Range, Scalars]]:
+        """Return the cohorts of a step, and the state before it of each weight that lags or is skipped.
+
+        The first cohort has the weights that don't lag (see `skipping`); usually there is no other.
+        """
+        unchanged = {weight for weight in skipped if self._group_of(weight) is not None}
+        lagging: dict[Range, Scalars] = {weight: self._state_of(weight, scalars) for weight in unchanged}
+        lagging |= lagging_in(scalars)
+        bounds = [0, *(bound for weight in join(sorted(lagging)) for bound in weight), sys.maxsize]
+        cohorts = [Cohort(join(zip(bounds[::2], bounds[1::2], strict=True)), scalars)]
+        by_state = grouped(
+            ((self._group_of(weight), tuple(sorted(state.items()))), weight)
+            for weight, state in sorted(lagging.items())
+            if weight not in unchanged
+        )
+        for (group, state), weights in by_state.items():
+            as_of_group = {name if name == FRESH else f"{group}.{name}": value for name, value in state}
+            cohorts.append(Cohort(join(weights), {**scalars, **as_of_group}, weights))
+        return cohorts, lagging
+
+    def _group_of(self, weight: Range) -> int | None:
+        """Return the number of a weight's group in the optimizer; None if it is in no group, or is empty."""
+        return self._rule.optimizer_groups.get(self._rule.groups.number_of(weight))
+
+    def _state_of(self, weight: Range, scalars: Scalars) -> Scalars:
+        """Return the scalar state that a weight has if it doesn't lag, with whether it has any state yet."""
+        names = {name: f"{self._group_of(weight)}.{name}" for name in self._rule.schema.scalars}
+        return {FRESH: scalars[FRESH]} | {name: scalars[key] for name, key in names.items() if key in scalars}
+
+    def _find_runs(self, stepped: Ranges) -> list[Runs]:
+        """Return for each block its parts that are in some ascending global ranges."""
+        spans_by_group = [intersect(spans, stepped) for spans in self._rule.groups.spans]
+        return [
+            [torch.tensor(runs_in_shard(block, spans), dtype=torch.int64).view(-1, 2) for spans in spans_by_group]
+            for block in self._blocks
+        ]
+
+
+def runs_in_shard(ranges: Sequence[Range], spans: Sequence[Range]) -> Ranges:
+    """Return the local (first, last) parts of a shard that are inside some global spans.
+
+    The shard is given by its ascending global `ranges`.
+    """
+    local_runs: list[Range] = []
+    inside = deque(intersect(ranges, spans))
+    local = 0
+    for start, stop in ranges:
+        while inside and inside[0][0] < stop:
+            first, last = inside.popleft()
+            local_runs.append((local + first - start, local + last - start))
+        local += stop - start
+    return join(local_runs)
+
+
+def as_float(gradient: torch.Tensor) -> torch.Tensor:
+    """Return a reduced gradient as float32, converted if it is fixed-point sums."""
+    if gradient.dtype is not torch.int64:
+        return gradient
+    converted = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
+    to_float(gradient, converted)
+    return converted
+
+
+def step_block(
+    rule: UpdateRule,
+    tensors: Tensors,
+    gradient: torch.Tensor,
+    scale: float,
+    runs: Runs,
+    options: Options,
+    cohort: Cohort,
+) -> Scalars:
+    """Step a cohort's `runs` of one block with a new optimizer, and return the scalars after the step."""
+    # One dummy element for each group keeps the group's scalars, even if the block has no part of the group.
+    sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in runs]
+    views: dict[nn.Parameter, Tensors] = {sentinel: {} for sentinel in sentinels}
+    groups = [[sentinel] for sentinel in sentinels]
+    if not rule.steps_shards:
+        gradient = as_float(gradient) * scale
+        for sentinel, group, runs_of_group in zip(sentinels, groups, runs, strict=True):
             sentinel.grad = torch.zeros(1, dtype=torch.float32)
-        all_runs = [*runs_by_group, unchanged] if unchanged else runs_by_group
-        self._group_ranges = [torch.tensor(runs, dtype=torch.int64).view(-1, 2) for runs in all_runs]
-        steps_in_place = not steps_shard(rule)
-        no_values = torch.empty(0, dtype=torch.float32, device=device)
-        self._parameters = [
-            [(nn.Parameter(no_values), first, last) for first, last in runs if steps_in_place] for runs in runs_by_group
-        ]
-        self._optimizer: torch.optim.Optimizer | None = None
-
-    def step(
-        self, scalars: Scalars, options: Options, before: Shard, after: Mapping[str, torch.Tensor], scale: float
-    ) -> Scalars:
-        """Step from the state with these `scalars`, and return the new ones.
-
-        An optimizer that `StepsShard` reads `before`, and multiplies its gradient by `scale`. Any other one steps
-        `after` in place, and reads only the gradient, which must be scaled already.
-        """
-        views = [
-            (parameter, {kind: tensor[first:last] for kind, tensor in after.items()})
-            for parameter, first, last in chain(*self._parameters)
-        ]
-        optimizer = self._bind_optimizer(views, scalars)
-        for group, group_options in zip(optimizer.param_groups, options, strict=True):
-            group.update(group_options)
-        if isinstance(optimizer, StepsShard):
-            optimizer.step_shard(before, (after[MASTER], after, None), self._group_ranges, scale)
-        else:
-            self._step_in_place(optimizer, views, before[2])
-        return self._read_scalars(optimizer)
-
-    def _step_in_place(self, optimizer: torch.optim.Optimizer, views: Views, gradient: torch.Tensor | None) -> None:
-        assert gradient is not None
-        for parameter, first, last in chain(*self._parameters):
-            parameter.grad = gradient[first:last]
+            for first, last in runs_of_group.tolist():
+                parameter = nn.Parameter(tensors[MASTER][first:last])
+                parameter.grad = gradient[first:last]
+                views[parameter] = {kind: tensor[first:last] for kind, tensor in tensors.items()}
+                group.insert(-1, parameter)
+    optimizer: Any = rule.make_optimizer(groups)
+    _bind(optimizer, rule, views, cohort.scalars)
+    for group, group_options in zip(optimizer.param_groups, options, strict=True):
+        group.update(group_options)
+    if rule.steps_shards:
+        optimizer.step_shard((tensors[MASTER], tensors, gradient), runs, scale)
+    else:
         optimizer.step()
-        for parameter, *_ in chain(*self._parameters):
-            parameter.grad = None
-        self._copy_back_replaced(optimizer, views)
+        _copy_back_replaced(optimizer, views)
+    return _read_scalars(optimizer, rule, views)
 
-    def _bind_optimizer(self, views: Views, scalars: Scalars) -> torch.optim.Optimizer:
-        """Return the torch optimizer, with its parameters and state pointing into the slot of `views`.
 
-        It also gets the `scalars`: the state that isn't per element, such as step counts.
-        """
-        for parameter, tensors in views:
-            parameter.data = tensors[MASTER]
-        if scalars[FRESH] or self._optimizer is None:
-            groups = zip(self._parameters, self._sentinels, strict=True)
-            self._optimizer = self._rule.make_optimizer(
-                [[*(entry[0] for entry in entries), sentinel] for entries, sentinel in groups]
-            )
-        schema = self._rule.schema
-        for index, group in enumerate(self._optimizer.param_groups):  # some scalars are only kept with certain options
-            names = {name: f"{index}.group.{name}" for name in schema.group_scalars}
-            group.update((name, scalars[key]) for name, key in names.items() if key in scalars)
-        if scalars[FRESH]:
-            return self._optimizer
-        state = self._optimizer.state
-        for parameter, tensors in views:
-            state[parameter].update((kind, tensor) for kind, tensor in tensors.items() if kind != MASTER)
-        for sentinel in self._sentinels:
+def _bind(optimizer: torch.optim.Optimizer, rule: UpdateRule, views: Views, scalars: Scalars) -> None:
+    """Give a new optimizer its state: the `views`, and the `scalars`, such as step counts."""
+    schema = rule.schema
+    for index, group in enumerate(optimizer.param_groups):  # some scalars are only kept with certain options
+        names = {name: f"{index}.group.{name}" for name in schema.group_scalars}
+        group.update((name, scalars[key]) for name, key in names.items() if key in scalars)
+        for parameter in () if scalars[FRESH] else group["params"]:
+            state = optimizer.state[parameter]
             for kind, dtype in schema.kinds.items():
                 if kind != MASTER:
-                    state[sentinel].setdefault(kind, torch.zeros(1, dtype=dtype))
-        for index, group in enumerate(self._optimizer.param_groups):
-            values = {name: scalars[f"{index}.{name}"] for name in schema.scalars if f"{index}.{name}" in scalars}
-            for parameter in group["params"]:
-                self._set_scalars(state[parameter], values)
-        return self._optimizer
-
-    def _sentinel_of(self, group: Mapping[str, Any]) -> nn.Parameter:
-        """Return a parameter group's dummy parameter, which has its scalar state even if the shard has none of it."""
-        return next(
-            parameter
-            for parameter in reversed(group["params"])
-            if any(parameter is sentinel for sentinel in self._sentinels)
-        )
-
-    def _set_scalars(self, state: dict[str, Any], values: Scalars) -> None:
-        """Write single numbers, such as the step count, into a parameter's `state`, in the types that it expects."""
-        for name, value in values.items():
-            dtype = self._rule.schema.scalars[name]
-            if dtype is None:
-                state[name] = value
-            elif name in state:
-                state[name].fill_(value)
-            else:
-                state[name] = torch.tensor(value, dtype=dtype)
-
-    def _copy_back_replaced(self, optimizer: torch.optim.Optimizer, views: Views) -> None:
-        """Copy state that the optimizer has replaced, instead of changing it in place, back into the slot."""
-        for parameter, tensors in views:
-            if parameter.data_ptr() != tensors[MASTER].data_ptr():
-                tensors[MASTER].copy_(parameter)
-            state = optimizer.state[parameter]
-            for kind, tensor in tensors.items():
-                if kind != MASTER and (replacement := state.get(kind)) is not None and replacement is not tensor:
-                    tensor.copy_(replacement)
-                    state[kind] = tensor
-
-    def _read_scalars(self, optimizer: torch.optim.Optimizer) -> dict[str, float | int | bool | None]:
-        """Return the optimizer's state that isn't per element, such as step counts, to store it with a version.
-
-        Names begin with the number of their parameter group.
-        """
-        scalars: dict[str, float | int | bool | None] = {FRESH: False, **group_marks(self._rule.groups)}
-        for index, group in enumerate(optimizer.param_groups):
-            state = optimizer.state[self._sentinel_of(group)]
-            for name, dtype in self._rule.schema.scalars.items():
-                if name in state:
-                    scalars[f"{index}.{name}"] = state[name] if dtype is None else state[name].item()
-            for name in self._rule.schema.group_scalars:
-                if name in group:
-                    scalars[f"{index}.group.{name}"] = group[name]
-        return scalars
+                    state[kind] = views[parameter][kind] if views[parameter] else torch.zeros(1, dtype=dtype)
+            for name, dtype in schema.scalars.items():
+                if (key := f"{index}.{name}") in scalars:
+                    state[name] = scalars[key] if dtype is None else torch.tensor(scalars[key], dtype=dtype)
 
 
-def steps_shard(rule: UpdateRule) -> bool:
-    return isinstance(tiny_optimizer(rule.make, rule.groups), StepsShard)
+def _copy_back_replaced(optimizer: torch.optim.Optimizer, views: Views) -> None:
+    """Copy state that the optimizer has made or replaced, instead of changing it in place, back into the block."""
+    for parameter, tensors in views.items():
+        for kind, tensor in tensors.items():
+            present = parameter if kind == MASTER else optimizer.state[parameter].get(kind)
+            if present is not None and present.data_ptr() != tensor.data_ptr():
+                tensor.copy_(present)
 
 
-def optimizer_groups(rule: UpdateRule) -> dict[int, int]:
-    """Return for each group of a rule the number that it has in the optimizer, which may merge or reorder groups."""
-    dummies = {nn.Parameter(torch.zeros(1)): number for number in range(len(rule.groups.spans))}
-    optimizer = rule.make_optimizer([[dummy] for dummy in dummies])
-    return {
-        dummies[parameter]: number
-        for number, group in enumerate(optimizer.param_groups)
-        for parameter in dummies.keys() & group["params"]
-    }
+def _read_scalars(optimizer: torch.optim.Optimizer, rule: UpdateRule, views: Views) -> Scalars:
+    """Return the optimizer's state that isn't per element; names begin with the number of their parameter group."""
+    scalars: dict[str, float | int | bool | None] = {FRESH: False, **group_marks(rule.groups)}
+    for index, group in enumerate(optimizer.param_groups):
+        state = optimizer.state[next(parameter for parameter in reversed(group["params"]) if not views[parameter])]
+        for name, dtype in rule.schema.scalars.items():
+            if name in state:
+                scalars[f"{index}.{name}"] = state[name] if dtype is None else state[name].item()
+        scalars |= {f"{index}.group.{name}": group[name] for name in rule.schema.group_scalars if name in group}
+    return scalars
+
+
+def trial_digest(rule: UpdateRule, device: torch.device) -> int:
+    """Return the digest of a few steps on made-up numbers; it differs between machines that round differently."""
+    firsts = [spans[0] for spans in rule.groups.spans if spans]
+    ranges = sorted((start, min(stop, start + TRIAL_ELEMENTS)) for start, stop in firsts)
+    slot = ShardSlot(rule.schema.kinds, count(ranges))
+    slot.version = 0
+    slot.scalars = {FRESH: True}
+    # Integers, as random floats differ between machines by themselves.
+    generator = torch.Generator().manual_seed(0)
+    numbers = torch.randint(-(1 << 23), 1 << 23, (1 + TRIAL_STEPS, count(ranges)), generator=generator)
+    numbers = numbers.float() * 2.0**-23
+    slot.tensors[MASTER].copy_(numbers[0])
+    # A schedule may begin with a rate of 0, which would hide the rounding.
+    options = tuple({"lr": 0.01} for _ in {*rule.optimizer_groups.values()})
+    stepper = Stepper(replace(rule, options=lambda step: options), ranges, device)
+    for version in range(1, 1 + TRIAL_STEPS):
+        stepper.apply(slot, Update(version=version, rows=[numbers[version]]))
+        if device != CPU:
+            torch.accelerator.synchronize(device)
+    return digest_of_all(slot.tensors)

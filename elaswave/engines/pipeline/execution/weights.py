@@ -1,7 +1,7 @@
 """The weights that a worker computes with: flat buffers, one for each bucket.
 
-Each step overwrites the weights of the last one. If it is rolled back, they are restored from the shards' master
-weights, which exist in two versions.
+Each step overwrites the weights of the last one. If they are damaged, a recovery restores them from the shards' master
+weights.
 
 The rounding of some CPU kernels depends on the address of their operands, as that of a product with a single row. So
 each unit has the alignment that it has in the flat order of the whole model. Where its place in a bucket has another,

@@ -37,7 +37,7 @@ from elaswave.engines.pipeline.planner.timetable import end_of
 from elaswave.errors import ConfigError
 
 SHAPES_KEPT = 256
-BYTES_PER_PARAMETER = 16  # on each worker that holds its layer: two versions of the weight, and the gradient sum
+BYTES_PER_PARAMETER = 16  # what `planner.layers_gib` counts on each worker that holds the layer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -92,7 +92,12 @@ class Plan:
         return interleaved_layout.cut(unit_elements, len(self.worker_ids), kind, buckets=buckets)
 
     def holders(self, copies: int) -> tuple[tuple[int, ...], ...]:
-        """Choose for each worker's optimizer shard the workers that keep its in-memory snapshots."""
+        """Choose for each worker's optimizer shard the workers that keep its in-memory snapshots.
+
+        A job's only worker keeps one itself, from which a flipped bit is repaired.
+        """
+        if copies and len(self.worker_ids) == 1:
+            return ((0,),)
         stage_of = self.stage_of()
         return snapshot_ring.holders(
             self.domains, copies, [stage_of.get(member, 0) for member in range(len(self.worker_ids))]

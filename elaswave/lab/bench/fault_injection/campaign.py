@@ -8,16 +8,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from elaswave.config import (
-    LOOP_MODEL_NAME,
-    Config,
-    Precision,
-    Schedule,
-    SnapshotMode,
-    Transport,
-    ZeroLayout,
-    from_mapping,
-)
+from elaswave.config import LOOP_MODEL_NAME, Config, Precision, Schedule, Transport, ZeroLayout, from_mapping
 from elaswave.errors import BenchError
 from elaswave.faults.checker import check, violations
 from elaswave.faults.scenario import scenario_toml
@@ -86,14 +77,13 @@ class Case:
         if self.grid.loop:
             return ", ".join([*features, str(self.config.elasticity.transport)])
         parallelism = self.config.parallelism
-        snapshot = self.config.snapshot
         features += [str(self.config.training.precision), f"ZeRO {parallelism.zero_layout}"]
         features += [str(parallelism.schedule)] if parallelism.stages > 1 else []
         features += [f"{parallelism.virtual_stages} chunks per stage"] if parallelism.virtual_stages > 1 else []
         features += ["fluid"] if parallelism.fluid else []
         features += ["recomputed activations"] if self.config.training.activation_checkpointing else []
         features += [] if self.config.elasticity.background_migration else ["migration waited for"]
-        return ", ".join([*features, f"copies by {snapshot.mode}", str(self.config.elasticity.transport)])
+        return ", ".join([*features, str(self.config.elasticity.transport)])
 
 
 def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
@@ -113,7 +103,6 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
         "fluid": grid.stages > 1 and rng.random() < 0.4,
         "zero_layout": rng.choice(list(ZeroLayout)),
     }
-    settings["snapshot"] = {"mode": rng.choice(list(SnapshotMode))}
     settings["elasticity"] |= {
         "background_migration": rng.random() < 0.8,
         "transport": rng.choice([Transport.AUTO, Transport.AUTO, Transport.TCP]),

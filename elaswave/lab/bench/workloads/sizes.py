@@ -17,9 +17,9 @@ LAYERS = 8
 TOKENS = 16  # of a batch: few, so that steps stay short beside what is measured
 WEIGHT_BYTES = 4
 STATE_BYTES = 12  # of a parameter: the weight, and two moments of AdamW
-WORKER_BYTES = 44
+WORKER_BYTES = 32
 """Estimated memory of a worker for each parameter of the model. The pipeline engine needs most, in a recovery: it has
-its shard and two snapshots in two versions each, in the old layout and the new."""
+its shard and two snapshots in the old layout and the new."""
 COPIES = 3
 COPY_TIMEOUT_S = 60.0
 

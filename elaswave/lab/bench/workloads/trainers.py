@@ -76,14 +76,9 @@ class PipelineTrainer:
             next(self._attempts)
 
     def figures(self) -> dict[str, float | None]:
-        """Return the last loss, and the MiB that this worker holds for snapshots of its own and others' shards."""
-        shards = pipeline_of(self.job).shards
-        snapshot_bytes = shards.optimizer.state().raw.nbytes  # the previous version of its own shard
-        for snapshot in shards.snapshots.copies.values():
-            # A snapshot has one complete version, and room for the next.
-            snapshot_bytes += 2 * snapshot.state(snapshot.versions[0]).raw.nbytes
-            # It also has the float32 gradient from which the next version can be computed.
-            snapshot_bytes += 4 * snapshot.num_elements
+        """Return the last loss, and the MiB that this worker holds for snapshots."""
+        snapshots = pipeline_of(self.job).shards.snapshots.copies.values()
+        snapshot_bytes = sum(snapshot.state(snapshot.versions[0]).raw.nbytes for snapshot in snapshots)
         return {"loss": self.job.loss, "snapshots_mib": snapshot_bytes / 2**20}
 
 

@@ -47,16 +47,17 @@ void touch(const Tensor& x, bool writes, const std::string& by) {
 
 const std::string COPY = "copy";
 
-/* A copy uses pinned memory: what is still to arrive there is on its way before it, or races with it. */
-void arrive_before(char* at, size_t size) {
+/* A copy uses pinned memory: what is still to arrive there is on its way before it, or races with it. If the copy
+overwrites that memory, so is what still leaves from there. */
+void arrive_before(char* at, size_t size, bool overwrites) {
   std::vector<Flight> left;
   for (auto& other : flights) {
-    if (!other.arrives || other.host >= at + size || at >= other.host + other.bytes.size()) {
+    if (!(other.arrives || overwrites) || other.host >= at + size || at >= other.host + other.bytes.size()) {
       left.push_back(std::move(other));
       continue;
     }
     bool before = other.at <= knows[current][other.stream];
-    TORCH_CHECK(before, "race: a copy uses pinned memory, where another still arrives");
+    TORCH_CHECK(before, "race: a copy uses pinned memory, which another still uses");
     land(other);
   }
   flights = std::move(left);
@@ -83,7 +84,7 @@ Tensor copy_from(const Tensor& source, const Tensor& target, bool non_blocking) 
   }
   char* at = static_cast<char*>(host.data_ptr());
   Flight flight = {current, knows[current][current], at, {}, leaves};
-  arrive_before(at, size);
+  arrive_before(at, size, leaves);
   char* from = leaves ? bytes_of(source.data_ptr()) : at;
   flight.bytes.assign(from, from + size);
   leaves ? memset(at, RUBBISH, size) : memcpy(bytes_of(target.data_ptr()), at, size);

@@ -82,12 +82,13 @@ def test_a_weight_with_hundreds_of_uses_is_trained_as_by_torch(where: str):
     torch.testing.assert_close(weights_of(layers), weights_of([plain]), rtol=0, atol=1e-5)
 
 
-def test_a_resumed_run_has_the_same_bits_and_one_of_an_earlier_release_keeps_64(tmp_path: Path):
+def test_a_resumed_run_has_the_same_bits_and_one_of_an_earlier_release_keeps_64(tmp_path: Path, caplog):
     def resumed(name: str, steps: int, numerics: str = "compact") -> tuple[Any, torch.Tensor, int]:
         layers = made()
         checkpoint = {"folder": str(tmp_path / name), "every_steps": steps, "resume": "auto"}
-        dtype, events = trained(layers, checkpoint, steps=steps, numerics=numerics)
-        return dtype, weights_of(layers), sum("keep 64 bits" in event.get("message", "") for event in events)
+        caplog.clear()
+        dtype, _ = trained(layers, checkpoint, steps=steps, numerics=numerics)
+        return dtype, weights_of(layers), caplog.text.count("keep 64 bits")
 
     compact, exact = resumed("compact", 6)[1], resumed("exact", 6, "exact")[1]
     assert not torch.equal(compact, exact)

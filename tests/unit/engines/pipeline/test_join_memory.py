@@ -59,10 +59,10 @@ class Joiner:
 @pytest.mark.parametrize(
     ("place", "needed_gib"),
     [
-        ({}, 16),  # weights of all four workers, and two more sums; the state only moves
-        ({"host": CONTAINER_BESIDE}, 16),
-        ({"host": CONTAINER_BESIDE, "is_machine": False}, 40),  # what the members free doesn't help this container
-        ({"host": ELSEWHERE}, 40),
+        ({}, 40),  # weights of all four workers (8), two more sums (8), and shards and snapshots in a new layout (24)
+        ({"host": CONTAINER_BESIDE}, 40),
+        ({"host": CONTAINER_BESIDE, "is_machine": False}, 26),  # only the two new workers are in this container
+        ({"host": ELSEWHERE}, 26),
     ],
 )
 def test_a_join_waits_until_it_fits(monkeypatch, place, needed_gib):
@@ -74,9 +74,9 @@ def test_a_join_waits_until_it_fits(monkeypatch, place, needed_gib):
 
 
 def test_newcomers_are_expected_to_need_the_activations_of_the_members(monkeypatch):
-    planned_gib, activations_gib = 32, 5
+    planned_gib, activations_gib = 18, 5
     monkeypatch.setattr(host_memory, "resident_bytes", lambda pid: (planned_gib + activations_gib) * GIB * (pid == -1))
-    assert Joiner(monkeypatch, 16 + 2 * activations_gib - 0.1, 16 + 2 * activations_gib + 0.1).await_room() == 1
+    assert Joiner(monkeypatch, 40 + 2 * activations_gib - 0.1, 40 + 2 * activations_gib + 0.1).await_room() == 1
 
 
 def test_only_the_first_new_worker_of_a_node_tells(monkeypatch):

@@ -80,20 +80,20 @@ def local_shards(*, whole: bool = True) -> LocalShards:
     """The second of two shards, and a copy of the first."""
 
     def offers(own: Iterable[int]) -> tuple[ShardOffer, ...]:
-        found = [*((1, version) for version in own), (0, 4)]
+        found = [*((1, version) for version in own), (0, 4), (0, 3)]
         layout = {"layout_epoch": 7, "num_shards": 2}
         return tuple(ShardOffer(**layout, shard=shard, version=version, owner=shard == 1) for shard, version in found)
 
-    snapshots: Any = SimpleNamespace(copies={0: States(v4=shard(0))}, offers=offers)
-    optimizer: Any = States(v4=shard(1), v3=shard(1, 0.5))
+    snapshots: Any = SimpleNamespace(copies={0: States(v4=shard(0), v3=shard(0, 0.5))}, offers=offers)
+    optimizer: Any = States(v4=shard(1))
     return LocalShards(
         layout_number=7, index=1, layout=LAYOUT, optimizer=optimizer, snapshots=snapshots, is_verified=whole
     )
 
 
-def test_a_verified_layout_offers_its_shard_at_every_version_and_its_snapshots():
+def test_a_verified_layout_offers_its_shard_and_its_snapshots():
     offers = [(offer.shard, offer.version, offer.owner) for offer in local_shards().offers()]
-    assert offers == [(1, 4, True), (1, 3, True), (0, 4, False)]
+    assert offers == [(1, 4, True), (0, 4, False), (0, 3, False)]
     assert {(offer.layout_epoch, offer.num_shards) for offer in local_shards().offers()} == {(7, 2)}
 
 
@@ -103,13 +103,14 @@ def test_an_unverified_layout_offers_nothing():
 
 def test_own_shard_and_copies_are_found_by_shard_and_version():
     held = local_shards()
-    assert torch.equal(held.part(1, 3).tensors["master"], shard(1, 0.5))
+    assert torch.equal(held.part(1, 4).tensors["master"], shard(1))
+    assert torch.equal(held.part(0, 3).tensors["master"], shard(0, 0.5))
     assert torch.equal(held.part(0, 4).tensors["master"], shard(0))
     assert held.part(0, 4).ranges == LAYOUT.ranges(0)
     with pytest.raises(KeyError):
-        held.state(0, 3)
+        held.state(0, 2)
     with pytest.raises(KeyError):
-        held.state(1, 2)
+        held.state(1, 3)
 
 
 def test_digests_of_all_shards_are_the_digest_of_the_whole():

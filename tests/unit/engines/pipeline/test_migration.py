@@ -52,14 +52,10 @@ class FakeShards:
 
     def __init__(self, log: list[str]) -> None:
         self.index = 3
-        self.memory = torch.ones(4)
         self.optimizer = SimpleNamespace(
             adopt=lambda version, scalars: log.append(f"adopt {version} {scalars}"), state=lambda: "state"
         )
         self.snapshots = SimpleNamespace(start_state=lambda state, skipped: log.append(f"copy {state}"))
-
-    def prefault_tasks(self) -> list[Callable[[], object]]:
-        return [self.memory.zero_]
 
     def digest(self, shard: int, version: int) -> int:
         return 1000 * shard + version
@@ -124,20 +120,11 @@ def test_a_thread_that_packs_at_once_is_not_overwritten_by_the_main_one(thread, 
     assert moving.state is MigrationState.PACKED
 
 
-def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
-    """A step may end right after the shard has arrived, and would then wait for the kernel."""
-    moving = migration([], thread, shards=FakeRemap([], "shards"))
-    for _ in range(2):
-        moving.progress()
-    thread.shutdown()
-    assert moving._new_shards.memory.tolist() == [0.0] * 4
-
-
 def test_a_shard_is_transferred_once_and_stays_verified(thread, log):
     moving = migration(log, thread, shards=FakeRemap(log, "shards"))
     moving.progress()
     for state in (MigrationState.ARRIVED, MigrationState.VERIFIED):
-        moving.finish()
+        moving.await_shard()
         moving.progress()
         assert moving.state is state
         moving.mark_verified()
@@ -145,11 +132,9 @@ def test_a_shard_is_transferred_once_and_stays_verified(thread, log):
     assert log[-3:] == TAKEN
 
 
-def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread, log):
+def test_the_wait_for_a_shard_is_counted(thread, log):
     moving = migration(log, thread)
     moving.await_shard()
-    moving.finish()
-    assert moving._new_shards.memory.tolist() == [0.0] * 4
     assert moving.waited_s > 0
 
 
@@ -166,7 +151,7 @@ def test_after_a_loss_nothing_has_arrived(thread, log):
     moving = migration(log, thread, shards=FakeRemap(log, "shards", lost=True))
     moving.progress()
     with pytest.raises(PeerLost):
-        moving.finish()
+        moving.await_shard()
     moving.abandon()
     assert not set(log) & set(TAKEN)
     assert (moving.digest, moving.state) == (0, MigrationState.IN_FLIGHT)

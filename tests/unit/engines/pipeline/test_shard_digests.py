@@ -7,11 +7,14 @@ import torch
 from support.rules import decaying, rule_of
 
 from elaswave.base.ranges import Range
-from elaswave.engines.pipeline.sharded_state import digest_before_and_after
+from elaswave.engines.pipeline.sharded_state import StepDigests, digest_part
 from elaswave.state.numerics.digests import BLOCK, combine, digest
+from elaswave.state.zero import stepper
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.remap import Part
 from elaswave.state.zero.schema import Groups
+from elaswave.state.zero.stepper import Update
 
 SIZE = 2 * BLOCK + 101
 UNITS = ((0, 7), (7, 7), (7, BLOCK + 3), (BLOCK + 3, SIZE))
@@ -32,16 +35,23 @@ RULES = {
 }
 
 
+@pytest.mark.parametrize(
+    ("block", "dtype"), [(SIZE, torch.float32), (BLOCK // 3, torch.float32), (BLOCK // 3, torch.bfloat16)]
+)
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("shard", SHARDS)
-def test_digests_of_a_step_are_those_of_both_versions(shard: str, rule: str):
+def test_digests_of_a_step_are_those_of_both_versions(monkeypatch, shard: str, rule: str, block: int, dtype):
+    monkeypatch.setattr(stepper, "HOST_BLOCK", block)
     ranges: tuple[Range, ...] = SHARDS[shard]
     optimizer = ShardedOptimizer(RULES[rule], ranges)
-    optimizer.initialise(torch.randn(optimizer.num_elements))
-    for version in (1, 2):
-        optimizer.step(torch.randn(optimizer.num_elements))
-        optimizer.commit()
-        old, new = (optimizer.state(number).tensors for number in (version - 1, version))
-        before, proof = digest_before_and_after(ranges, old, new, UNITS, torch.float32)
-        assert (before, proof.state) == (digest(ranges, old), digest(ranges, new))
-        assert combine(proof.units) == digest(ranges, {"master": new["master"]})
+    size = optimizer.num_elements
+    optimizer.initialise(torch.randn(size))
+    for version in (1, 2):  # the second has weights to start from
+        old = digest(ranges, optimizer.state().tensors)
+        digests = StepDigests(UNITS, dtype)
+        optimizer.step(Update(version=version, rows=list(torch.randn(version, size))), (digests.before, digests.after))
+        new = optimizer.state(version).tensors
+        before, after = digests.results()
+        assert (before, after.state) == (old, digest(ranges, new))
+        assert combine(after.units) == digest(ranges, {"master": new["master"].to(dtype)})
+        assert after == digest_part(Part(ranges=ranges, tensors=new), UNITS, dtype)

@@ -24,7 +24,7 @@ class FakeShards:
         self.layout_number, self.is_verified, self.index = number, is_verified, 0
         self.digests: dict[int, tuple[int, ...]] = {}
         self._copies = copies
-        self.optimizer = SimpleNamespace(commit=Mock())
+        self.is_vetoed = False
         self.snapshots = SimpleNamespace(stop_transfer=Mock())
 
     def record_digests(self, version: int, digests: Any) -> None:
@@ -51,8 +51,8 @@ def vote(digests: tuple[int, ...] = DIGESTS, weights: int = 0, copies: int = 0) 
     return found
 
 
-def finished(*, spoiled: bool = False) -> CommitReport:
-    return CommitReport(is_writing=False, was_damaged=spoiled, mhz=1000)
+def finished(*, spoiled: bool = False, vetoes: bool = False) -> CommitReport:
+    return CommitReport(is_writing=False, is_spoiled=spoiled, vetoes=vetoes, mhz=1000)
 
 
 def test_a_vote_verifies_a_layout_once():
@@ -95,8 +95,18 @@ def test_a_corrupted_step_is_restored_a_few_times_and_each_step_counts_anew():
     assert not isinstance(caught.value, Damaged)
 
 
+@pytest.mark.parametrize(("vetoes", "what"), [(False, "not what was committed"), (True, "could not be updated")])
+def test_every_member_learns_of_a_veto_in_the_commit(vetoes: bool, what: str):
+    state = ShardedState(Snapshot())
+    held, _ = entered(state, pending=False)
+    state.check_commit(STEP, [finished(), finished()])
+    with pytest.raises(Damaged, match=rf"shards \[1\] .*{what}"):
+        state.check_commit(STEP, [finished(), finished(spoiled=True, vetoes=vetoes)])
+    assert held.is_vetoed is vetoes
+
+
 @pytest.mark.parametrize("proved_here", [False, True])
-def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here: bool):
+def test_until_its_first_update_the_layout_that_the_state_came_from_is_kept(proved_here: bool):
     """A loss in the middle of a vote proves the second layout on some members only."""
     state = ShardedState(Snapshot())
     first, _ = entered(state, 5, pending=False)
@@ -106,9 +116,9 @@ def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here:
     state.release()
     assert moving.abandon.called
     assert [held.snapshots.stop_transfer.call_count for held in (first, second, third)] == [1, 0, 1]
+    state.drop_previous()
     assert state.commit(STEP + 1, [(1 << 64) - 1, 4], [4, 6]) == combine(((1 << 64) - 1, 4))
     assert state.kept_shards() == [third]
-    assert third.optimizer.commit.call_count == 1
     assert state.weight_digests == (4, 6)
 
 

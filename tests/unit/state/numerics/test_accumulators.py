@@ -131,20 +131,16 @@ def test_parts_add_up_to_the_whole_whatever_was_there_before(numerics):
     assert again.buffer[7:9].all()
     assert not again.buffer[:7].any()
     assert not again.buffer[9:].any()
-    assert again.resize(SIZE + 3)
-    assert not again.buffer.any()
 
 
 @pytest.mark.parametrize("numerics", Numerics)
-def test_a_sum_of_another_size_is_zero_and_in_the_same_memory(numerics):
-    accumulator = Accumulator(400, numerics=numerics)
-    memory = accumulator.buffer.data_ptr()
+def test_what_was_written_into_a_sum_is_added_to_and_zeroed(numerics):
+    accumulator, plain = (Accumulator(400, numerics=numerics) for _ in range(2))
+    plain.add(torch.ones(400))
+    accumulator.overwrite()[100:].copy_(plain.buffer[100:])
     accumulator.add(torch.ones(400))
-    assert accumulator.resize(300)
-    assert (len(accumulator.buffer), bool(accumulator.buffer.any())) == (300, False)
-    accumulator.add(torch.ones(200), at=100)
-    assert accumulator.resize(500)
-    assert (len(accumulator.buffer), bool(accumulator.buffer.any())) == (500, False)
-    assert accumulator.buffer.data_ptr() == memory
-    assert not accumulator.resize(501)
-    assert len(accumulator.buffer) == 500
+    assert torch.equal(accumulator.buffer, torch.cat([plain.buffer[:100], 2 * plain.buffer[100:]]))
+    accumulator.zero()
+    accumulator.overwrite().fill_(7)
+    accumulator.zero()
+    assert not accumulator.buffer.any()

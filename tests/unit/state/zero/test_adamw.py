@@ -1,4 +1,4 @@
-"""The one-pass AdamW takes torch's steps, and may start from what lies elsewhere."""
+"""The one-pass AdamW takes torch's steps, also on a flat shard of many parameters."""
 
 import pytest
 import torch
@@ -46,7 +46,7 @@ def test_shape_does_not_matter_and_places_may_be_anywhere():
     assert torch.equal(parameter.view(-1), flat)
 
 
-def test_a_shard_is_stepped_as_its_parameters_are_and_what_it_starts_from_stays():
+def test_a_shard_is_stepped_as_its_parameters_are_and_its_gradient_stays():
     lengths, settings = (13, 50, 7), {**SETTINGS, "weight_decay": 0.1}
     parameters = [torch.nn.Parameter(part) for part in torch.randn(sum(lengths)).split(lengths)]
     groups = [{"params": parameters[::2]}, {"params": parameters[1:2], "weight_decay": 0.0}]
@@ -58,15 +58,11 @@ def test_a_shard_is_stepped_as_its_parameters_are_and_what_it_starts_from_stays(
         gradient = torch.randn(70)
         for parameter, part in zip(parameters, gradient.split(lengths), strict=True):
             parameter.grad = 0.5 * part
-        before = (weights, moments, gradient)
-        kept = [x.clone() for x in (weights, *moments.values(), gradient)]
-        after = (torch.empty(70), {name: torch.empty(70) for name in moments}, torch.empty(70))
+        kept = gradient.clone()
         plain.step()
-        sharded.step_shard(before, after, stretches, 0.5)
-        assert all(torch.equal(a, b) for a, b in zip(kept, (weights, *moments.values(), gradient), strict=True))
-        weights, moments, scaled = after
+        sharded.step_shard((weights, moments, gradient), stretches, 0.5)
+        assert torch.equal(gradient, kept)
         assert torch.equal(weights, torch.cat([p.detach() for p in parameters]))
-        assert torch.equal(scaled, 0.5 * gradient)
 
 
 def stand_ins() -> list[dict]:

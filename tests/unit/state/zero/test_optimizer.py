@@ -1,23 +1,26 @@
-"""A sharded optimizer computes the bits of the plain one, and every step can be taken back."""
+"""A sharded optimizer computes the bits of the plain one, in place and in blocks of any size."""
 
 import functools
 import itertools
 import json
+from dataclasses import replace
 
 import pytest
 import torch
-from support.rules import decaying
+from support.optimizing import step_shard
+from support.rules import decaying, rule_of
 from torch import nn
-from torch.multiprocessing.reductions import StorageWeakRef
 
+from elaswave.base.device import CPU
 from elaswave.base.ranges import intersect
-from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.errors import ConfigError
+from elaswave.state.zero import stepper
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.interleaved_layout import cut
-from elaswave.state.zero.optimizer import ShardedOptimizer, runs_in_shard
-from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.schema import FRESH, MASTER, Groups, UpdateRule, discover
 from elaswave.state.zero.snapshots import ShardSnapshot
+from elaswave.state.zero.stepper import Update, runs_in_shard, trial_digest
 
 LAYERS = (700, 515)
 SIZE = sum(LAYERS)
@@ -115,8 +118,7 @@ def sharded(name: str, ranges) -> ShardedOptimizer:
 
 def apply_update_in_place(optimizer: ShardedOptimizer, first: int, last: int) -> None:
     for step in range(first, last + 1):
-        optimizer.step(pick(gradient(step), optimizer.ranges), 0.7)
-        optimizer.commit()
+        step_shard(optimizer, pick(gradient(step), optimizer.ranges), 0.7)
 
 
 def check_equal(name: str, optimizer: ShardedOptimizer) -> None:
@@ -145,25 +147,15 @@ def test_shards_have_the_bits_of_the_plain_optimizer(name, shard):
     check_equal(name, optimizer)
 
 
+@pytest.mark.parametrize("block", [37, 64, 483, 484])  # the shard has 483 elements
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_steps_can_be_rolled_back_and_repeated(name):
+def test_blocks_of_any_size_have_the_bits_of_the_plain_optimizer(monkeypatch, name, block):
+    monkeypatch.setattr(stepper, "HOST_BLOCK", block)
     optimizer = sharded(name, SHARDS["odd"])
-    for step in range(1, STEPS + 1):
-        part = pick(gradient(step), optimizer.ranges)
-        before = optimizer.state().raw.clone(), dict(optimizer.state().scalars)
-        optimizer.step(part * 3)  # never committed
-        assert optimizer.committed == step - 1
-        assert torch.equal(optimizer.state().raw, before[0])
-        assert optimizer.state().scalars == before[1]
-        optimizer.step(part, 0.7)
-        optimizer.commit()
-        assert optimizer.versions == (step, step - 1)
-        optimizer.select(step - 1)
-        assert optimizer.committed == step - 1
-        assert torch.equal(optimizer.state().raw, before[0])
-        optimizer.step(part, 0.7)
-        optimizer.commit()
+    memory = optimizer.state().raw.data_ptr()
+    apply_update_in_place(optimizer, 1, STEPS)
     check_equal(name, optimizer)
+    assert (optimizer.versions, optimizer.state().raw.data_ptr()) == ((STEPS,), memory)
 
 
 @pytest.mark.parametrize("moment", [0, 1, 4])
@@ -178,7 +170,7 @@ def test_a_new_cut_continues_from_tensors_and_scalars(name, moment):
         slot = optimizer.staging()
         for kind, tensor in slot.tensors.items():
             tensor.copy_(pick(old.tensors[kind], ranges))
-        assert optimizer.committed is None
+        assert optimizer.versions == ()
         optimizer.adopt(moment, scalars)
         apply_update_in_place(optimizer, moment + 1, STEPS)
         check_equal(name, optimizer)
@@ -188,25 +180,8 @@ def test_a_new_cut_continues_from_tensors_and_scalars(name, moment):
 def test_the_gradient_is_left_as_it_was(name: str):
     optimizer = sharded(name, ((10, 20),))
     part = torch.ones(10)
-    optimizer.step(part, 0.5)
+    step_shard(optimizer, part, 0.5)
     assert torch.equal(part, torch.ones(10))
-
-
-@pytest.mark.parametrize("name", ["adamw", "adamw-own"])
-def test_two_given_slots_are_stepped_from_the_selected_version(name: str):
-    own = sharded(name, ((10, 20),))
-    own.step(torch.ones(10))
-    own.commit()
-    slots = [ShardSlot(own.rule.schema.kinds, 10) for _ in range(2)]
-    slots[1].raw.copy_(own.state().raw)
-    slots[1].version, slots[1].scalars = 1, own.state().scalars
-    other = ShardedOptimizer(rule(name), ((10, 20),), slots=slots)
-    other.select(1)
-    for optimizer in (own, other):
-        optimizer.step(torch.ones(10), 0.5)
-    assert (slots[0].version, slots[1].version) == (2, 1)
-    assert torch.equal(slots[0].raw, own.state(2).raw)
-    assert slots[0].scalars == own.state(2).scalars
 
 
 @pytest.mark.parametrize("name", ["adamw", "adamw-own"])
@@ -216,7 +191,8 @@ def test_a_gradient_may_be_fixed_point_sums(name: str):
     for given in (gradient, (gradient.double() * 2.0**-44).float()):
         optimizer = ShardedOptimizer(rule(name), ((10, 90),))
         optimizer.initialise(pick(initial(), ((10, 90),)))
-        states.append(optimizer.step(given, 0.5).raw)
+        step_shard(optimizer, given, 0.5)
+        states.append(optimizer.state().raw)
     assert torch.equal(*states)
 
 
@@ -239,8 +215,10 @@ def skipped_in_step(step: int) -> list[tuple[int, int]]:
     return [weight for weight, draw in zip(WEIGHTS, draws, strict=True) if draw < 0.3]
 
 
+@pytest.mark.parametrize("block", [stepper.HOST_BLOCK, 250])
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS.keys() - {"counting"}))  # that one needs all gradients in torch
-def test_weights_without_a_gradient_are_skipped_as_in_torch_by_owners_holders_and_resumed_shards(name):
+def test_owners_holders_and_resumed_shards_skip_weights_without_a_gradient_as_torch_does(monkeypatch, name, block):
+    monkeypatch.setattr(stepper, "HOST_BLOCK", block)
     parameters = {weight: nn.Parameter(initial()[slice(*weight)].clone()) for weight in WEIGHTS}
     decayed = [parameters[weight] for weight in WEIGHTS if intersect([weight], DECAYED)]
     others = [parameters[weight] for weight in WEIGHTS if not intersect([weight], DECAYED)]
@@ -256,14 +234,13 @@ def test_weights_without_a_gradient_are_skipped_as_in_torch_by_owners_holders_an
     for ranges in (((0, SIZE),), ((50, 333), (800, 1111)), ()):
         owner = sharded(name, ranges)
         holder = ShardSnapshot(ranges, owner.rule.schema.kinds, owner.rule)
-        holder.state_target().copy_(owner.state().raw)
+        holder.other_slot.raw.copy_(owner.state().raw)
         holder.accept(0, owner.state().scalars)
         for step in range(1, STEPS + 1):
-            slot = owner.step(pick(gradient(step), ranges), 0.7, skipped=skipped_in_step(step))
-            owner.commit()
-            holder.update_target(1).copy_(pick(gradient(step), ranges))
-            holder.accept_update(step, slot.scalars, 0.7)
-            (holder.apply_update if step % 3 == 0 else holder.apply_update_in_place)()
+            holder.update = step_shard(owner, pick(gradient(step), ranges), 0.7, skipped=skipped_in_step(step))
+            holder.apply_update()
+            slot = owner.state(step)
+            assert holder.state(step).scalars == slot.scalars
             assert torch.equal(holder.state(step).raw, slot.raw)
             if step in (2, 6):
                 owner = ShardedOptimizer(rule(name), ranges)
@@ -274,15 +251,100 @@ def test_weights_without_a_gradient_are_skipped_as_in_torch_by_owners_holders_an
     assert all_scalars[0] == all_scalars[1] == all_scalars[2]
 
 
+FROZEN = ((650, 700), (900, 1100))
+WITH_FROZEN = Groups(
+    options=({}, {"lr": 0.02}), spans=(((0, 300), (700, 900)), ((300, 650), (1100, SIZE))), frozen=FROZEN
+)
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_blocks_change_nothing_with_frozen_and_lagging_weights_and_weights_to_start_from(monkeypatch, name):
+    with_frozen = rule_of(OPTIMIZERS[name], WITH_FROZEN)
+    states = []
+    for block in (SIZE, 50, 299):
+        monkeypatch.setattr(stepper, "HOST_BLOCK", block)
+        optimizer = ShardedOptimizer(with_frozen, ((0, SIZE),))
+        optimizer.initialise(initial())
+        for step in range(1, 7):
+            rows = [gradient(step)]
+            rows += [optimizer.state().tensors[MASTER] / 2] if step % 3 == 1 else []
+            optimizer.step(Update(version=step, rows=rows, scale=0.7, skipped=skipped_in_step(step)))
+        states.append(optimizer.state())
+    for state in states:
+        assert torch.equal(state.raw, states[0].raw)
+        assert state.scalars == states[0].scalars
+        assert torch.equal(pick(state.tensors[MASTER], FROZEN), pick(initial(), FROZEN) / 4)
+
+
+@pytest.mark.parametrize("name", ["adamw", "adamw-own"])
+def test_weights_to_start_from_replace_those_of_the_version_before(monkeypatch, name):
+    monkeypatch.setattr(stepper, "HOST_BLOCK", 100)
+    given, overwritten = (sharded(name, SHARDS["whole"]) for _ in range(2))
+    start = initial() / 3
+    given.step(Update(version=1, rows=[gradient(1), start]))
+    overwritten.state().tensors[MASTER].copy_(start)
+    step_shard(overwritten, gradient(1))
+    assert torch.equal(given.state().raw, overwritten.state().raw)
+    assert torch.equal(start, initial() / 3)
+
+
 def test_unknown_versions_are_errors():
     optimizer = ShardedOptimizer(rule("sgd"), ((0, 4),))
     with pytest.raises(KeyError):
         optimizer.state()
-    with pytest.raises(ValueError, match="no committed version"):
-        optimizer.step(torch.zeros(4))
     optimizer.initialise(torch.zeros(4))
     with pytest.raises(KeyError, match="version 1 is not here"):
-        optimizer.commit()
+        optimizer.state(1)
+    step_shard(optimizer, torch.ones(4))
+    with pytest.raises(KeyError, match="version 0 is not here"):
+        optimizer.state(0)
+
+
+def test_an_error_in_a_block_leaves_no_version(monkeypatch):
+    def fail_later(ranges, tensors):
+        if ranges[0][0]:
+            raise ArithmeticError
+
+    monkeypatch.setattr(stepper, "HOST_BLOCK", 100)
+    optimizer = sharded("adamw", SHARDS["whole"])
+    with pytest.raises(ArithmeticError):
+        optimizer.step(Update(version=1, rows=[gradient(1)]), (fail_later, fail_later))
+    assert optimizer.versions == ()
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_a_trial_is_repeatable_and_draws_no_random_numbers(name):
+    made = rule(name)
+    before = torch.get_rng_state()
+    first = trial_digest(made, CPU)
+    assert torch.equal(torch.get_rng_state(), before)
+    torch.rand(1)
+    assert trial_digest(made, CPU) == first
+
+
+class RoundingOnce(torch.optim.SGD):
+    """Computes a step in float64, as a kernel with fused multiply-add nearly does."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                p.copy_(p.double() - group["lr"] * p.grad.double())
+
+
+class RoundingTwice(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p in group["params"]:
+                p -= group["lr"] * p.grad
+
+
+@pytest.mark.parametrize("first_rate", [0.0, 1e-9, 0.1])
+def test_a_trial_tells_other_rounding_whatever_the_rate(first_rate):
+    once, twice = (decaying(of(kind, lr=1.0), DECAYED, SIZE, first_rate) for kind in (RoundingOnce, RoundingTwice))
+    assert trial_digest(once, CPU) != trial_digest(twice, CPU)
+    assert trial_digest(once, CPU) == trial_digest(replace(once, options=rule("sgd").options), CPU)
 
 
 class Normalised(torch.optim.Optimizer):
@@ -339,17 +401,3 @@ def test_runs_are_the_local_ranges_of_a_shard_in_some_spans(shard):
     stretches = runs_in_shard(ranges, DECAYED)
     assert all((flags[a:b] == 1).all() and a < b for a, b in stretches)
     assert sum(b - a for a, b in stretches) == flags.sum()
-
-
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_previous_version_can_be_freed_and_the_bits_stay(name):
-    optimizer = sharded(name, SHARDS["odd"])
-    for step in range(1, STEPS + 1):
-        apply_update_in_place(optimizer, step, step)
-        previous = StorageWeakRef(optimizer.state(step - 1).raw.untyped_storage())
-        optimizer.free_before(step - 1)
-        assert optimizer.versions == (step, step - 1), "a newer version is never freed"
-        optimizer.free_before(step)
-        assert optimizer.versions == (step,)
-        assert previous.expired()
-    check_equal(name, optimizer)

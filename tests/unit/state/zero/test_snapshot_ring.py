@@ -312,3 +312,19 @@ def test_in_large_domains_a_copy_goes_to_the_nearest_member_of_another_domain_an
     size = 3 * 128
     held = holders([f"rack {member // 128}" for member in range(size)], 1, [member % 2 for member in range(size)])
     assert {(holder - owner) % size for owner, (holder,) in enumerate(held)} == {129}
+
+
+@pytest.mark.parametrize(
+    ("other", "sources"),
+    [
+        ({"owner": True}, ("b",)),
+        ({}, ("b",)),
+        ({"is_exact": False}, ("a",)),
+        ({"owner": True, "version": 4}, ("a",)),
+        ({"owner": True, "layout_epoch": 1}, ("a",)),
+    ],
+)
+def test_an_inexact_copy_is_a_source_only_if_there_is_no_exact_one(other, sources):
+    copy = {"layout_epoch": 2, "num_shards": 1, "shard": 0, "version": 5, "owner": False}
+    plan = choose({"a": [ShardOffer(**copy, is_exact=False)], "b": [ShardOffer(**copy | other)]})
+    assert plan == RestorePlan(layout_epoch=2, version=5, holders=(sources,), servers=sources[:1])

@@ -1,15 +1,18 @@
 """Units lie one behind the other in the buffers of their bucket, and keep their content when buckets change."""
 
+from functools import partial
 from itertools import pairwise
 
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
-from elaswave.engines.pipeline.execution.gradients import StageGradients
+from elaswave.config import Numerics
+from elaswave.engines.pipeline.execution.gradients import ALIGNED, StageGradients
 from elaswave.engines.pipeline.execution.parameter_table import (
     BucketKey,
     Buckets,
@@ -238,21 +241,22 @@ def test_sums_outlive_any_change_of_buckets(layouts, data):
     assert all(expected[unit] for unit in gradients.set_aside)
 
 
-def test_buckets_that_stay_are_not_set_aside():
+def test_units_that_stay_are_not_set_aside():
     gradients = gradients_of([(0, 4), (1,)])
     add(gradients, 0, [0, 1])
     kept = gradients.sums[1,]
     gradients.hold(Buckets(TABLE, [(1,), (3,), (0,)]))
     assert gradients.sums[1,] is kept
-    assert gradients.set_aside.keys() == {0, 4}
-    assert not gradients.sums[0,].buffer.any()
+    assert gradients.set_aside.keys() == {4}
+    assert in_torch.to_float(gradients.sums[0,].buffer).tolist() == [1.0] * SIZES[0]
+    assert not gradients.sums[3,].buffer.any()
 
 
 def test_what_was_never_touched_is_not_set_aside():
     gradients = gradients_of([(0, 1, 3, 4)])
     add(gradients, 0, [0])
     gradients.hold(Buckets(TABLE, [(0,), (1,)]))
-    assert gradients.set_aside.keys() == {0, 4}
+    assert gradients.set_aside.keys() == {4}
 
 
 def test_a_step_begins_without_sums_and_ends_without_records():
@@ -286,14 +290,50 @@ def test_ranges_are_as_few_as_possible(numbers):
     assert all(first[1] < second[0] for first, second in pairwise(spans))
 
 
-def test_memory_of_dropped_gradient_sums_is_reused():
+def test_sums_that_are_set_aside_keep_no_old_bucket_in_memory():
+    gradients = gradients_of([(0, 1, 4)])
+    add(gradients, 0, [0, 1])
+    old = StorageWeakRef(gradients.sums[0, 1, 4].buffer.untyped_storage())
+    gradients.hold(Buckets(TABLE, [(1, 3)]))
+    assert gradients.set_aside.keys() == {0, 4}
+    assert old.expired()
+
+
+def test_sums_of_a_step_that_is_over_are_not_carried_into_new_buckets():
     gradients = gradients_of([(0, 1)])
-    memory = gradients.sums[0, 1].buffer.data_ptr()
     add(gradients, 0, [1])
     gradients.forget_records()
     gradients.hold(Buckets(TABLE, [(0, 1, 3)]))
-    assert gradients.sums[0, 1, 3].buffer.data_ptr() == memory
     assert not gradients.sums[0, 1, 3].buffer.any()
+
+
+@pytest.mark.parametrize("numerics", Numerics)
+@given(sizes=st.lists(st.integers(1, 30), max_size=6))
+def test_lent_memory_is_that_of_the_sums_and_is_lent_once(numerics, sizes):
+    gradients = StageGradients(Buckets(TABLE, [(3,), (0, 1, 4)]), partial(Accumulator, numerics=numerics))
+    add(gradients, 0, [1])
+    lend = gradients.lend()
+    assert gradients.spans() == {}, "a recovery must not count on these sums"
+    memories = [accumulator.buffer.view(torch.float32) for accumulator in gradients.sums.values()]
+    assert lend(max(map(len, memories)) + 1) is None
+    rows = [(size, row) for size in [1, *sizes] if (row := lend(size)) is not None]
+    assert rows
+    for number, (_, row) in enumerate(rows, 1):
+        row.fill_(-number)
+    for number, (size, row) in enumerate(rows, 1):
+        assert (len(row), row.dtype, row.storage_offset() % ALIGNED) == (size, torch.float32, 0)
+        assert int((torch.cat(memories) == -number).sum()) == size
+    gradients.begin()
+    assert not torch.cat(memories).view(torch.int32).any()
+
+
+def test_what_has_arrived_in_lent_memory_is_never_taken_for_sums():
+    gradients = gradients_of([(0, 1)])
+    add(gradients, 0, [1])
+    gradients.lend()(20).fill_(3.0)
+    gradients.hold(Buckets(TABLE, [(1,)]))
+    assert gradients.set_aside == {}
+    assert not gradients.sums[1,].buffer.any()
 
 
 def test_a_change_of_buckets_copies_no_weights_and_uses_memory_again():

@@ -190,7 +190,7 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
     assert stage.gradients.sums[2,].buffer.data_ptr() == buffer.data_ptr()
     assert torch.equal(stage.weights.unit(1), stage.layers.initial_values(1))
     assert stage.weights.versions.keys() == {1, 2}
-    assert stage.gradients.set_aside.keys() == {0, 1, 5}
+    assert stage.gradients.set_aside.keys() == {0, 5}
     assert same_sums({unit: part for unit, part in sums_of([stage]).items() if unit != 3}, expected)
     stage.weights.put(3, stage.layers.initial_values(3), 0)
     stage.bind()
@@ -204,7 +204,7 @@ def test_holding_the_same_layers_only_drops_unfinished_passes():
     weights, sums = stage.weights, stage.gradients.sums
     stage.hold(range(LAYERS), weights.buckets.keys, 5)
     assert stage.weights is weights
-    assert stage.gradients.sums is sums
+    assert stage.gradients.sums == sums
     with pytest.raises(KeyError):
         stage.backward_input(1, 0, 0, LAYERS, Parcel())
 
