@@ -97,7 +97,24 @@ def test_a_commit_is_lost(checker, before):
     for step in (1, 2):
         checker.committed(worker("b"), step)
     with pytest.raises(Violation, match="was committed"):
-        checker.restored(worker("a", 2), view(2, "a"), 0, before)
+        checker.restored(worker("a", 2), view(2, "a"), 1, before)
+
+
+def test_a_step_that_a_recovery_has_committed_is_repeated(checker):
+    checker.committed_by_recovery(worker("b"), 1)
+    checker.published(NODE, view(2, "a"), 1)
+    with pytest.raises(Violation, match="step 1 was committed"):
+        checker.restored(worker("a", 2), view(2, "a"), 0, {"a": 0})
+
+
+def test_state_is_gone_though_there_were_snapshots_enough(checker):
+    checker.committed(worker("b"), 1)
+    checker.published(NODE, view(2, "a", "c"), 1)
+    checker.published(NODE, view(3, "c"), 2)
+    checker.state_lost(worker("c", 3), view(3, "c"), copies=2)  # two members had one snapshot of each shard
+    checker.state_lost(worker("a", 2), view(2, "a", "c"), copies=0)
+    with pytest.raises(Violation, match="only 1 members were lost"):
+        checker.state_lost(worker("a", 2), view(2, "a", "c"), copies=1)
 
 
 @pytest.mark.parametrize(("steps", "match"), [((2,), "next one is 1"), ((1, 1), "next one is 2"), ((1, 3), "is 2")])
@@ -125,10 +142,11 @@ def test_two_lives_commit(checker):
 def test_the_minority_goes_on(checker):
     checker.committed(worker("a"), 1)
     checker.published(NODE, view(17, "b"), 1)
-    checker.restored(worker("b", 17), view(17, "b"), 0, {"b": 0})
-    checker.committed(worker("b", 17), 1)
+    checker.restored(worker("b", 17), view(17, "b"), 1, {"b": 0})
+    checker.committed(worker("b", 17), 2)
+    checker.committed(worker("a"), 2)
     with pytest.raises(Violation, match="lives twice"):
-        checker.committed(worker("a"), 2)
+        checker.committed(worker("a"), 3)
 
 
 @pytest.mark.parametrize(

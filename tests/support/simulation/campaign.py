@@ -9,7 +9,7 @@ import sys
 import time
 
 from support.simulation.checker import Violation
-from support.simulation.scenario import Scenario, draw, shrink
+from support.simulation.scenario import Scenario, draw, draw_aimed, shrink
 from support.simulation.world import World
 
 PROGRESS = 250
@@ -42,6 +42,7 @@ def main() -> int:
     parser.add_argument("--limit-s", type=float, default=1e9, help="of CPU time")
     parser.add_argument("--stop-after", type=int, default=5, help="failures")
     parser.add_argument("--no-shrink", action="store_true")
+    parser.add_argument("--aimed", action="store_true", help="kill in the windows of a step and a recovery")
     arguments = parser.parse_args()
     gc.freeze()
     gc.set_threshold(200_000)  # worlds are full of circles; to look for them often takes a quarter of the time
@@ -49,7 +50,7 @@ def main() -> int:
     for seed in range(arguments.first, arguments.first + arguments.seeds):
         if time.process_time() > arguments.limit_s or failures >= arguments.stop_after:
             break
-        scenario = draw(seed)
+        scenario = draw_aimed(seed) if arguments.aimed else draw(seed)
         problem = attempt(scenario)
         done += 1
         if done % PROGRESS == 0:

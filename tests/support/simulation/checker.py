@@ -25,6 +25,7 @@ class Checker:
 
     Attributes:
         committed_max: the newest step that anybody has committed.
+        num_committers: the members of the view of the last commit outside of a recovery.
         unrecoverable: members have found that state is gone.
         finished: a worker has seen the last step to its end.
     """
@@ -32,6 +33,7 @@ class Checker:
     def __init__(self) -> None:
         self.views: dict[Key, tuple[str, View]] = {}
         self.committed_max, self.finished = 0, False
+        self.num_committers = 0
         self.unrecoverable: str | None = None
         self.refusals: dict[str, ElasWaveError] = {}
         self.now = 0.0
@@ -100,18 +102,43 @@ class Checker:
             raise Violation(f"in epoch {key[0]} {who} is at {other!r} while {worker.worker_id} is at {what!r}")
 
     def restored(self, worker: Any, view: View, version: int, before: dict[str, int]) -> None:
-        """All members go back to the same step, and never over more than one that was committed."""
+        """All members go back to the same step, and never over one that was committed."""
         self._note("restored", worker.worker_id, view.epoch, version)
         life = worker.node.life
         if (life, view.epoch) not in self._restored:
             self._check_branch(life, view.epoch)
         if self._restored.setdefault((life, view.epoch), version) != version:
             raise Violation(f"members of view {view.epoch} go back to different steps")
-        if version < max(before.values()) - 1:
+        if version < max(before.values()):
             raise Violation(f"view {view.epoch} begins from step {version} though {max(before.values())} was committed")
         gone_on = any(its_life == life and later > view.epoch for its_life, later in self._restored)
-        if version < self.committed_max - 1 and not gone_on:  # else it hears late what all said before they went on
+        if version < self.committed_max and not gone_on:  # else it hears late what all said before they went on
             raise Violation(f"step {self.committed_max} was committed, view {view.epoch} begins from {version}")
+
+    def state_lost(self, worker: Any, view: View, copies: int) -> None:
+        """State is gone only if more members were lost since the last commit than there were snapshots of a shard."""
+        life = worker.node.life
+        epoch = view.epoch
+        since: list[View] = []
+        while (life, epoch) not in self._epochs_with_commits:
+            epoch = self._follows[life, epoch]
+            if not epoch:
+                return
+            since.append(self.views[life, epoch][1])
+        lost = {worker_id for earlier in since for worker_id in earlier.worker_ids()} - set(view.worker_ids())
+        if since and len(lost) <= min(copies, *(len(earlier.members) - 1 for earlier in since)):
+            raise Violation(f"state is gone in view {view.epoch}, though only {len(lost)} members were lost")
+
+    def committed_by_recovery(self, worker: Any, step: int) -> None:
+        """The step that a view begins from may have been open; it is committed from now on."""
+        self._note("commit", worker.worker_id, worker.course.entered_epoch, step)
+        self._note_life(worker, step)
+        self.committed_max = max(self.committed_max, step)
+
+    def _note_life(self, worker: Any, step: int) -> None:
+        if self._lives_with_commits - {worker.node.life}:
+            raise Violation(f"{worker.worker_id} commits step {step} in another life of the job")
+        self._lives_with_commits.add(worker.node.life)
 
     def saved_step(self, worker: Any) -> int | None:
         """As if every step had a checkpoint; None for another life of the job, which doesn't go back to these."""
@@ -130,9 +157,7 @@ class Checker:
         """Steps are committed one by one, and by nobody who was left behind by those who have gone on."""
         epoch, life = worker.course.entered_epoch, worker.node.life
         self._note("commit", worker.worker_id, epoch, step)
-        if self._lives_with_commits - {life}:
-            raise Violation(f"{worker.worker_id} commits step {step} in another life of the job")
-        self._lives_with_commits.add(life)
+        self._note_life(worker, step)
         base = self._restored.get((life, epoch))
         if base is None:
             raise Violation(f"{worker.worker_id} commits step {step} in epoch {epoch}, which nobody has begun")
@@ -144,6 +169,7 @@ class Checker:
                     f"step {version}, has gone on: the job lives twice"
                 )
         self._epochs_with_commits.add((life, epoch))
+        self.num_committers = len(self.views[life, epoch][1].members)
         wanted = self._steps.get((worker.worker_id, epoch), base) + 1
         if step != wanted:
             raise Violation(f"{worker.worker_id} commits step {step} in epoch {epoch}, the next one is {wanted}")

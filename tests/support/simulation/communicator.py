@@ -28,6 +28,7 @@ class SimCommunicator:
         rounds: what members told in each round: (epoch, number) -> worker id -> (what, row).
         parcels: what arrived of a single member: (epoch, what) -> worker id -> row.
         inbox: where `newest_peer_epoch` is looked for.
+        in_next_round: is called once, when only some members have been told.
     """
 
     def __init__(self, worker: SimWorker) -> None:
@@ -40,6 +41,7 @@ class SimCommunicator:
         self.inbox = self
         self.address: Mapping[str, Any] = {"at": worker.worker_id}
         self.watcher: Any = None
+        self.in_next_round: Callable[[], None] | None = None
         self._number = 0
         self._known: set[str] = set()
         self._dialling: set[str] = set()
@@ -162,7 +164,10 @@ class SimCommunicator:
         key = (self.patience.epoch, self._number)
         self._number += 1
         self.worker.world.checker.round(self.worker, key, what)
-        for peer in self.members:
+        in_round, self.in_next_round = self.in_next_round, None
+        for number, peer in enumerate(self.members):
+            if in_round is not None and number == (self.worker.pid + sum(key)) % len(self.members):
+                in_round()
             if peer != self.worker.worker_id and peer in self.links:
                 self.worker.world.network.send(self.links[peer], (*key, what, row))
         told = self.rounds.setdefault(key, {})

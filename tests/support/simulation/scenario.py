@@ -22,6 +22,25 @@ class Kind(StrEnum):
     CUT_FROM_ALL = "cut, also from the storage"
 
 
+class Window(StrEnum):
+    """Where a worker is when it dies; in a round, it has told only some members."""
+
+    VOTE = "in the vote"
+    SENDING = "while it sends its update"
+    BARRIER = "in the barrier"
+    BEFORE_UPDATE = "behind the barrier"
+    IN_UPDATE = "while it overwrites its shard"
+    AFTER_UPDATE = "after its update"
+    COMMIT = "in the commit"
+    IN_SNAPSHOT = "while it overwrites a snapshot"
+    ASKING = "while a recovery asks who has passed the barrier"
+    ROLLED = "when a recovery has applied or dropped the updates"
+    MIGRATING = "while a recovery moves the shards"
+    RESUMING = "in the last round of a recovery"
+
+
+IN_RECOVERY = (Window.ASKING, Window.ROLLED, Window.MIGRATING, Window.RESUMING)
+IN_STEP = tuple(window for window in Window if window not in IN_RECOVERY)
 SURVIVABLE = (Kind.KILL_WORKER, Kind.STOP_WORKER, Kind.RESET, Kind.KILL_WORKER, Kind.ADD_NODE)
 VANISHING = (Kind.FREEZE, Kind.CUT_FROM_ALL)
 WILD = (
@@ -60,6 +79,25 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
+class Strike:
+    """A member dies in a window, and with it the first `with_holders` holders of its snapshots and `with_others` more.
+
+    One in a step waits until the job has got over the strike before; one in a recovery follows it at once.
+
+    Attributes:
+        which: picks the victims.
+    """
+
+    window: Window
+    which: int
+    with_holders: int = 0
+    with_others: int = 0
+
+    def __str__(self) -> str:
+        return f"member {self.which} dies {self.window}, with {self.with_holders} holders and {self.with_others} others"
+
+
+@dataclass(frozen=True, slots=True)
 class Scenario:
     """A job and its fate.
 
@@ -72,6 +110,7 @@ class Scenario:
         resumes: the job goes back to a checkpoint by itself.
         unshared: hosts that have storage of their own, though the others share theirs.
         decides_rarely: the primary pauses between decisions as that of the largest job does.
+        strikes: deaths that are aimed at windows, in order.
     """
 
     seed: int
@@ -92,6 +131,7 @@ class Scenario:
     resumes: bool = False
     unshared: tuple[int, ...] = ()
     decides_rarely: bool = False
+    strikes: tuple[Strike, ...] = ()
 
     def __str__(self) -> str:
         shape = (
@@ -102,7 +142,7 @@ class Scenario:
             f"{'resumes' if self.resumes else 'does not resume'}, own storage on {list(self.unshared)}"
             f"{', decides rarely' * self.decides_rarely}"
         )
-        return "\n  ".join([shape, *map(str, self.faults)])
+        return "\n  ".join([shape, *map(str, self.faults), *map(str, self.strikes)])
 
 
 def draw(seed: int) -> Scenario:
@@ -145,6 +185,36 @@ def draw(seed: int) -> Scenario:
     return _resuming(scenario, random) if seed % 6 == 5 else scenario
 
 
+def draw_aimed(seed: int) -> Scenario:
+    """The scenario of a seed in which, a few times, `copies` members die between two commits, in chosen windows."""
+    random = Random(seed)
+    nodes, workers = random.choice(((2, 2), (2, 2), (2, 3), (3, 2), (4, 1)))
+    copies = random.choice((1, 2, 2, 2, 3))
+    strikes = []
+    for number in range(3):
+        later = random.randrange(copies)
+        with_holders = random.randint(0, copies - 1 - later)
+        window = IN_STEP[(3 * seed + number) % len(IN_STEP)]
+        strikes.append(Strike(window, random.randrange(60), with_holders, copies - 1 - later - with_holders))
+        strikes += [Strike(random.choice(IN_RECOVERY), random.randrange(60)) for _ in range(later)]
+    return Scenario(
+        seed=seed,
+        survivable=True,
+        hosts=tuple(range(nodes)),
+        workers=workers,
+        spares=random.choice((0, 1)),
+        seeds=1,
+        shared_storage=True,
+        min_workers=1,
+        copies=copies,
+        steps=10,
+        skewed=False,
+        slow_s=random.choice((0.0, 0.001, 0.02)),
+        faults=(),
+        strikes=tuple(strikes),
+    )
+
+
 def _resuming(scenario: Scenario, random: Random) -> Scenario:
     """The same job resumes by itself, and some of its nodes vanish for long."""
     faults = list(scenario.faults)
@@ -164,6 +234,8 @@ def _smaller(scenario: Scenario) -> Iterator[Scenario]:
     """Simpler scenarios that may fail as well, the simplest first."""
     for index in range(len(scenario.faults)):
         yield replace(scenario, faults=scenario.faults[:index] + scenario.faults[index + 1 :])
+    if scenario.strikes:
+        yield replace(scenario, strikes=scenario.strikes[:-1])
     if len(scenario.hosts) > 2:
         yield replace(scenario, hosts=scenario.hosts[:-1])
     if scenario.workers > 1:

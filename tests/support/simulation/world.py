@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from support.simulation.checker import Checker, Violation
 from support.simulation.engine import Engine
 from support.simulation.network import Network
 from support.simulation.node import SimNode
-from support.simulation.scenario import Fault, Kind, Scenario
+from support.simulation.requests import Sleep
+from support.simulation.scenario import IN_STEP, Fault, Kind, Scenario, Window
+from support.simulation.state import placed
 from support.simulation.worker import SimWorker
 
 from elaswave.control.detector import Evidence, Timeouts
@@ -34,6 +37,8 @@ class World:
 
     Attributes:
         began: some step was committed: the marker in the run folder.
+        struck: for each strike so far its window, and the node of each victim.
+        recoveries: how often members have resumed, by who of them had passed the barrier and whether the layout stayed.
     """
 
     def __init__(self, scenario: Scenario) -> None:
@@ -57,6 +62,10 @@ class World:
         self._without_storage: set[str] = set()
         self._names: set[str] = set()
         self._pids = 100
+        self.struck: list[tuple[Window, list[str]]] = []
+        self.recoveries = Counter[tuple[str, bool]]()
+        self._strikes = deque(scenario.strikes)
+        self._calm_step = 1  # with its commit, the job has got over the last strike
 
     # -- what nodes and workers need ---------------------------------------------------------------------------
 
@@ -158,6 +167,37 @@ class World:
         for watcher in node.watchers:
             watcher.later(0.003, watcher.node_gone, node.node_id)
 
+    def reach(self, worker: SimWorker, window: Window) -> None:
+        """Called by a worker that is in a window; doesn't return if the next strike kills it there."""
+        if not self._strikes or self._strikes[0].window is not window:
+            return
+        strike = self._strikes[0]
+        members = worker.member.entered_view.members
+        index = strike.which % len(members)
+        if members[index].worker_id != worker.worker_id:
+            return
+        has_all_snapshots = min(len(members), self.checker.num_committers) > self.scenario.copies  # newcomers have none
+        if window in IN_STEP and (self.checker.committed_max < self._calm_step or not has_all_snapshots):
+            return
+        self._strikes.popleft()
+        self._calm_step = self.checker.committed_max + 2  # a recovery may commit the next one
+        holders = placed(tuple(member.node_id for member in members), self.scenario.copies)[index]
+        chosen = [index, *holders[: strike.with_holders]]
+        chosen += self.engine.random.sample(sorted(set(range(len(members))) - set(chosen)), strike.with_others)
+        self.struck.append((window, [members[victim].node_id for victim in chosen]))
+        for victim in chosen:
+            self._kill_worker(self.workers[members[victim].worker_id], strike.which + victim)
+        worker.wait(Sleep(0.0))
+
+    def note_recovery(self, have_passed: Sequence[bool], keeps_layout: bool) -> None:
+        """Count a recovery; `have_passed`: for each member with state, whether it had passed an open barrier."""
+        who = "nobody" if not any(have_passed) else "all" if all(have_passed) else "some"
+        self.recoveries[who, keeps_layout] += 1
+
+    def _kill_worker(self, worker: SimWorker, which: int) -> None:
+        sign = (Evidence.MUTEX, Evidence.HANGUP)[which % 2]
+        worker.die((0.001 if sign is Evidence.MUTEX else 0.15) * (1 + self.engine.random.random()), sign)
+
     def inflict(self, fault: Fault) -> None:
         """Do one thing, and undo it later."""
         nodes = [node for node in self.nodes if not node.dead]
@@ -168,8 +208,7 @@ class World:
         worker = workers[fault.which % len(workers)] if workers else None
         match fault.kind:
             case Kind.KILL_WORKER if worker is not None:
-                sign = (Evidence.MUTEX, Evidence.HANGUP)[fault.which % 2]
-                worker.die((0.001 if sign is Evidence.MUTEX else 0.15) * (1 + self.engine.random.random()), sign)
+                self._kill_worker(worker, fault.which)
             case Kind.STOP_WORKER if worker is not None:
                 worker.pause()
                 undo(fault.lasts_s, worker.resume)
