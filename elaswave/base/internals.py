@@ -125,17 +125,6 @@ PIPELINE_INTERNALS = Patch(
     switch="Only with pipeline parallelism.",
 )
 
-WEIGHTS_INTERNALS = Patch(
-    name="weights-internals",
-    reads=(
-        "transformers.modeling_utils:PreTrainedModel.{_load_pretrained_model, _adjust_missing_and_unexpected_keys}",
-        "transformers.core_model_loading:rename_source_key",
-    ),
-    reason="A worker of a pipeline lets transformers convert the stored weights of single layers.",
-    tested="transformers",
-    switch="Only with `model.path`; a script can load the model itself.",
-)
-
 FSDP_INTERNALS = Patch(
     name="fsdp-internals",
     reads=(

@@ -33,7 +33,6 @@ CHECKED_FOR = {
     "launch/restarts/agent/": "torchrun",
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     "engines/pipeline/": "pipeline",
-    "engines/pipeline/models/stored_weights": "weights",
     "engines/sharded/": "fsdp",
     "engines/deepspeed/": "deepspeed",
     "integrations/interface/launched": "accelerate",
@@ -79,6 +78,7 @@ NOT_RELIED_ON = {
     "launch/write_sandbox/folder.py": "_list_writable",
     "script/data/whole_stream.py": "_iterator",
     # keys, and parts of names
+    "engines/pipeline/data/files.py": "_data_files",
     "integrations/interface/process_group.py": "_functional_collectives _compile",
     "integrations/unedited/frameworks.py": "_tensor",
     "engines/sharded/optimizers/quantized.py": "_codes _scales",

@@ -16,9 +16,20 @@ from safetensors import safe_open
 from torch import nn
 
 from elaswave.base.grouping import grouped
-from elaswave.base.internals import WEIGHTS_INTERNALS
+from elaswave.base.patches import Patch
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
+
+WEIGHTS_INTERNALS = Patch(
+    name="weights-internals",
+    reads=(
+        "transformers.modeling_utils:PreTrainedModel.{_load_pretrained_model, _adjust_missing_and_unexpected_keys}",
+        "transformers.core_model_loading:rename_source_key",
+    ),
+    reason="A worker of a pipeline lets transformers convert the stored weights of single layers.",
+    tested="transformers",
+    switch="Only with `model.path`; a script can load the model itself.",
+)
 
 READABLE_SUFFIXES = (".safetensors", ".bin")
 UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
