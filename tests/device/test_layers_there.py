@@ -57,6 +57,7 @@ def train(*overrides: str) -> tuple[int, list[pretend.Counts], list[str]]:
         ["--training.precision=bf16", "--training.activation_checkpointing=true"],
         ["--optimizer.name=sgd", "--training.numerics=fast"],
         ["--optimizer.name=torch.optim:RAdam"],
+        ["--training.numerics=compact"],
         ["--model.tied=true"],
     ],
 )
