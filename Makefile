@@ -41,7 +41,7 @@ test: .venv/.stamp-dev  ## kill a worker of each engine, and compare with a heal
 	@$(PYTEST) -n 2 --max-jobs 30 -m 'smoke and not slow' tests/equivalence
 
 test-jobs: .venv/.stamp-dev .venv/.stamp-triton  ## run the other tests of CI: kills and resumes of every framework and feature
-	@$(PYTEST) -n 3 --max-jobs 520 --durations 20 -m 'processes and not smoke and not slow'
+	@$(PYTEST) -n 3 --max-jobs 530 --durations 20 -m 'processes and not smoke and not slow'
 
 test-slow: .venv/.stamp-dev .venv/.stamp-triton  ## run what CI leaves out; in four parts; PART=3 picks one, MARK=trl one adapter or engine
 	@for part in $(PART); do $(PYTEST) -n 3 --max-jobs 460 -m 'slow and ($(MARK))' --ignore tests/cuda --part $$part/4 $(DRAW:%=--draw=%) || [ $$? = 5 ] || failed=1; done; exit $${failed:-0}

@@ -120,7 +120,11 @@ PIPELINE_INTERNALS = Patch(
         "torch:{Tensor._is_view, _C._autograd._get_creation_meta, _C._FunctionBase._sequence_nr}",
         "torch.autograd:_get_sequence_nr",
     ),
-    reason="A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them.",
+    reason=(
+        "A pipeline copies layers with their hooks, and checks and runs their graphs one by one. `plan` sizes them. "
+        "The trial pass looks among all live tensors for activations that a layer keeps. "
+        "An error is traced to a `GradScaler` by the frames of its traceback."
+    ),
     tested="torch",
     switch="Only with pipeline parallelism.",
 )

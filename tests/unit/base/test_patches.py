@@ -26,6 +26,8 @@ OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-interna
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
+    "engines/pipeline/execution/trial_pass.py": "pipeline-internals",
+    "engines/pipeline/script_optimizer.py": "pipeline-internals",
     "engines/sharded/fsdp/held_tensors.py": "fsdp-resharding",
     "engines/sharded/fsdp/meshes.py": "fsdp-resharding",
     "engines/sharded/fsdp/unit_collectives.py": "fsdp-resharding",

@@ -313,7 +313,7 @@ def test_lent_memory_is_that_of_the_sums_and_is_lent_once(numerics, sizes):
     gradients = StageGradients(Buckets(TABLE, [(3,), (0, 1, 4)]), partial(Accumulator, numerics=numerics))
     add(gradients, 0, [1])
     lend = gradients.lend()
-    assert gradients.spans() == {}, "a recovery must not count on these sums"
+    assert gradients.are_spent, "a recovery must not count on these sums"
     memories = [accumulator.buffer.view(torch.float32) for accumulator in gradients.sums.values()]
     assert lend(max(map(len, memories)) + 1) is None
     rows = [(size, row) for size in [1, *sizes] if (row := lend(size)) is not None]
@@ -331,6 +331,8 @@ def test_what_has_arrived_in_lent_memory_is_never_taken_for_sums():
     gradients = gradients_of([(0, 1)])
     add(gradients, 0, [1])
     gradients.lend()(20).fill_(3.0)
+    assert gradients.are_spent
+    gradients.forget_records()  # as the engine does with spent sums when a recovery starts
     gradients.hold(Buckets(TABLE, [(1,)]))
     assert gradients.set_aside == {}
     assert not gradients.sums[1,].buffer.any()
