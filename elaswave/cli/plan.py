@@ -279,7 +279,7 @@ def _facts(config: Config, footprint: Footprint, before: Forecast, after: Foreca
             f"to move: {size(moved.state_bytes)} of optimizer state, in the background, "
             f"and {size(moved.weight_bytes)} of weights"
         )
-        lines.append(memory_after_failure(before.memory, after.memory, runtime_bytes(config, after.view)))
+        lines.append(memory_after_failure(config, before.memory, after.memory, runtime_bytes(config, after.view)))
     peak = peak_of_join(after.memory, before.memory) + runtime_bytes(config, before.view)
     lines.append(f"join: up to {size(peak)} of memory when the job grows from {survivors} to {total} workers")
     if survivors < config.elasticity.min_workers:

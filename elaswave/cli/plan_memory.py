@@ -12,8 +12,9 @@ from elaswave.config import Config
 from elaswave.engines.pipeline.planner.memory import Footprint, WorkerMemory
 
 # Proportional set sizes with torch's build for CPUs. A node has the agent, the fork server and the libraries' code.
-WORKER_BYTES = 200 << 20
-NODE_BYTES = 400 << 20
+WORKER_BYTES = 80 << 20
+NODE_BYTES = 320 << 20
+TRANSFORMERS_BYTES = 256 << 20  # what a worker takes more with a model of that library
 PURPOSES = {
     "weights": "weights",
     "sums": "gradient sums",
@@ -24,10 +25,16 @@ PURPOSES = {
 }
 
 
+def process_bytes(config: Config) -> int:
+    """Estimate what Python and the libraries take in one worker."""
+    return WORKER_BYTES + (TRANSFORMERS_BYTES if config.model.name == "transformers" else 0)
+
+
 def runtime_bytes(config: Config, view: View) -> int:
     """Estimate what Python and torch take in all processes of a job."""
     num_nodes = len({member.node_id for member in view.members})
-    return len(view.members) * WORKER_BYTES + num_nodes * (NODE_BYTES + config.elasticity.spares * WORKER_BYTES)
+    num_workers = len(view.members) + num_nodes * config.elasticity.spares
+    return num_workers * process_bytes(config) + num_nodes * NODE_BYTES
 
 
 def memory_table(
@@ -43,8 +50,8 @@ def memory_table(
         purpose: (getattr(largest, name), sum(getattr(worker, name) for worker in workers))
         for name, purpose in PURPOSES.items()
     }
-    rows["Python and torch"] = WORKER_BYTES, runtime
-    rows["total"] = sum(largest) + WORKER_BYTES, sum(map(sum, workers)) + runtime
+    rows["Python and torch"] = process_bytes(config), runtime
+    rows["total"] = sum(largest) + process_bytes(config), sum(map(sum, workers)) + runtime
     title = f"estimated memory on CPUs, for {parameters:,} parameters"
     table = Table("", title=title, title_justify="left", box=None, pad_edge=False)
     for heading in ("largest worker", "whole job", "bytes a parameter"):
@@ -58,11 +65,13 @@ def memory_table(
     return [table, *map(Text, notes), Text()]
 
 
-def memory_after_failure(before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory], runtime: int) -> str:
+def memory_after_failure(
+    config: Config, before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory], runtime: int
+) -> str:
     """Describe the survivors' memory; they keep their old shards and snapshots until the next update."""
     peaks = [sum(memory) + before[worker].shard + before[worker].snapshots for worker, memory in after.items()]
     settled = sum(map(sum, after.values())) + runtime
     return (
         f"memory: {size(sum(peaks) + runtime)} during the recovery, of which one worker has up to "
-        f"{size(max(peaks) + WORKER_BYTES)}; then {size(settled)}"
+        f"{size(max(peaks) + process_bytes(config))}; then {size(settled)}"
     )
