@@ -11,8 +11,7 @@ from elaswave.base import releases
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
-from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
-from elaswave.config.loading import trained_sources
+from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.training import Source
 from elaswave.engines.pipeline.data import files, sources, text_files
 from elaswave.engines.pipeline.models.shape import shape_of
@@ -64,9 +63,8 @@ def check_config(config: Config) -> None:
     check_paths(config)
     if config.data.tokenizer and not sources.uses_model_tokenizer(config):
         check_file("data.tokenizer", config.data.tokenizer)
-    for source in (*trained_sources(config), *sources.held_out_sources(config)):
-        if source.kind in FILE_SOURCES:
-            _check_source(config, source)
+    for source in sources.file_sources(config):
+        _check_source(config, source)
     check_device(config)
     check_model(config)
     sinks.check_packages(config)

@@ -13,7 +13,7 @@ from multiprocessing.connection import Connection
 
 from elaswave.base.log import log
 from elaswave.base.plugins import import_named
-from elaswave.config import FILE_SOURCES, Config
+from elaswave.config import Config
 from elaswave.config.loading import names_user_code, trained_sources
 from elaswave.config.training import Source
 from elaswave.engines.pipeline.data import sources
@@ -34,18 +34,13 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
 
     `say` prints a line.
     """
-    for source in _file_sources(config):
+    for source in sources.file_sources(config):
         if not _is_slow(config, source):
             sources.open_source(config, source, log.warning)
-    if any(_is_slow(config, source) for source in _file_sources(config)):
+    if any(_is_slow(config, source) for source in sources.file_sources(config)):
         _try_out_in_child(_tokenize, config, None, lambda: say(READING))
     if names_user_code(config) or config.optimizer.groups:
         _try_out_in_child(try_out, config, USER_CODE_TIMEOUT_S, lambda: say(TESTING))
-
-
-def _file_sources(config: Config) -> list[Source]:
-    named = (*trained_sources(config), *sources.held_out_sources(config))
-    return [source for source in named if source.kind in FILE_SOURCES]
 
 
 def _is_slow(config: Config, source: Source) -> bool:
@@ -55,7 +50,7 @@ def _is_slow(config: Config, source: Source) -> bool:
 
 def _tokenize(config: Config) -> None:
     """Open the sources that may take long, as every worker will; the cache keeps their tokens for the workers."""
-    for source in _file_sources(config):
+    for source in sources.file_sources(config):
         if _is_slow(config, source):
             sources.open_source(config, source, log.warning)
 

@@ -40,6 +40,11 @@ def held_out_sources(config: Config) -> list[Source]:
     return list(by_path.values()) if data.held_out_split else []
 
 
+def file_sources(config: Config) -> list[Source]:
+    """Return the trained and the held-out sources that read files."""
+    return [source for source in (*trained_sources(config), *held_out_sources(config)) if source.kind in FILE_SOURCES]
+
+
 def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
     """Open the tokens of one source of a completed config; raise ConfigError if it can't be trained or evaluated."""
 
