@@ -90,9 +90,9 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
 
 def _tell_once(line: str) -> None:
     """Print a line about the data on one worker, unless the launcher has done so."""
-    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
+    from elaswave.run.telling import is_followed
 
-    if os.environ.get("RANK", "0") == "0" and os.environ.get(FOLLOWED_VARIABLE) != "1":
+    if os.environ.get("RANK", "0") == "0" and not is_followed():
         log.warning(line)
 
 

@@ -30,6 +30,7 @@ from elaswave.launch import launch_settings
 from elaswave.launch.command import Command, program_words, short_path
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.run import run_folder
+from elaswave.run.telling import FOLLOWED_VARIABLE
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import check_manifest, read_manifest
@@ -201,7 +202,7 @@ def _environment(config: Config, folder: Path, faults: str | None, *, is_single_
     """Return the environment variables of the agents. `is_single_host` means that no hosts are emulated."""
     return job_variables(folder, config.elasticity.spares, faults, is_single_host=is_single_host) | {
         launch_settings.ELASTICITY_VARIABLE: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
-        launch_settings.FOLLOWED_VARIABLE: "1",
+        FOLLOWED_VARIABLE: "1" if config.run.progress else "0",  # without progress, this command prints no event
         "OMP_NUM_THREADS": str(config.training.threads),
     }
 

@@ -309,7 +309,7 @@ def _deadline_violations(record: RunRecord) -> Iterator[str]:
             if waited_s > (allowed_s := limit_s(after)) + TOLERANCE_S:
                 name = after.get("name", after["kind"])
                 yield f"worker {worker_id} was silent for {waited_s:.1f} s before {name}, {allowed_s:g} s are allowed"
-        ended = member_events[-1]["kind"] in (Kind.LEFT, Kind.ERROR)
+        ended = member_events[-1]["kind"] in (Kind.LEFT, Kind.ERROR) and not member_events[-1].get("is_warning")
         if (
             worker_id in remaining
             and not ended

@@ -30,7 +30,7 @@ from elaswave.run.event_fields import (
     Wrong,
 )
 from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time, read, time_of
-from elaswave.run.events import Kind
+from elaswave.run.events import Kind, severity_of
 
 if TYPE_CHECKING:  # it imports numpy
     from elaswave.reports.compaction import CompactedSteps
@@ -356,7 +356,7 @@ def _note(event: RawEvent) -> Note:
     match kind:
         case Kind.ERROR:
             fields = read(event_fields.Error, event)
-            name = "damage" if fields.damaged else "warning" if fields.is_warning else "error"
+            name = "damage" if fields.damaged else str(severity_of(event))
             return Note(t=t, kind=name, rank=rank, text=fields.message)
         case Kind.CHECKPOINT:
             fields = read(event_fields.Checkpoint, event)

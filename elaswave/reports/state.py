@@ -44,9 +44,9 @@ from elaswave.reports.ranks import Agent, RankState
 from elaswave.reports.rate_meter import USUAL_STEPS, RateMeter, StepRecord, downsample
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.slowdowns import InjectedSlowdowns, Slowdown
-from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting, error_line
+from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting, message_line
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
-from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, phase_title
+from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, Severity, phase_title, severity_of
 from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, ScriptStep, ScriptStopped
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
@@ -625,7 +625,7 @@ class RunState:
             rank_state.is_faulty = True
             rank_state.remark = f"{event['host']} {event['device']} excluded: data corruption"
             self.faulty_workers.append(f"rank {rank_state.rank}, {event['host']} {event['device']}")
-        return str(event["message"]), Tone.BAD
+        return message_line(event), Tone.BAD
 
     def _on_went_back(self, event: RawEvent) -> tuple[str, Tone]:
         """Rewind the step and the curves to the checkpoint of a rollback.
@@ -641,7 +641,7 @@ class RunState:
             self.doubtful_from = self.step + 1
         self.losses = [point for point in self.losses if point[0] <= self.step]
         self.rates = [point for point in self.rates if point[0] <= self.step]
-        return str(event["message"]), Tone.BAD
+        return message_line(event), Tone.BAD
 
     def _on_reviewed(self, event: RawEvent) -> tuple[str, Tone]:
         """Note the result of a rollback after data corruption: the first wrong step, and which steps stay in doubt."""
@@ -650,25 +650,26 @@ class RunState:
         self._is_reviewing = False
         if event.get("first_wrong") is not None:
             self.first_wrong_step = int(event["first_wrong"])
-        return str(event["message"]), Tone.GOOD if self.doubtful_from is None else Tone.BAD
+        return message_line(event), Tone.GOOD if self.doubtful_from is None else Tone.BAD
 
     def _on_checkpoint(self, event: RawEvent) -> tuple[str, Tone]:
         self.checkpoint_step = max(self.checkpoint_step, int(event["step"]))
         return f"checkpoint of step {event['step']}: {event.get('path', '')}", Tone.CALM
 
     def _on_error(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Note an error, and return its line unless it repeats a recent one.
+        """Note an error or a warning, and return its line unless it repeats a recent one.
 
         So the same error of all workers gets one line, and the node that ends the job for it gets none.
         """
         message = str(event.get("message", ""))
-        if event.get("rank") is None and event.get("worker_id") is None:
+        is_of_node = event.get("rank") is None and event.get("worker_id") is None
+        if is_of_node and severity_of(event) is Severity.ERROR:
             self.error = message
             self._has_node_ended_job = self._has_node_ended_job or bool(event.get("ended"))
         if (bare_message := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
             return None
         self._recent_errors.append(bare_message)
-        return error_line(event), Tone.BAD
+        return message_line(event), Tone.BAD
 
     def _forget_steps(self) -> None:
         """Reset the progress when an unedited script changes between elastic training and its own processes."""

@@ -16,7 +16,7 @@ from statistics import fmean, median
 from typing import Annotated, Any, ClassVar, Literal, TypedDict, TypeVar, dataclass_transform, get_type_hints
 
 from elaswave.base.formatting import duration, size
-from elaswave.run.events import Kind
+from elaswave.run.events import Kind, Severity, severity_of
 from elaswave.run.work_assignment import WorkAssignment
 
 T = TypeVar("T")
@@ -459,6 +459,7 @@ class Replanned(Event):
     """Rank, stage, layers as in `recovery`, and number of micro-batches of each worker."""
     message: str = ""
     """Absent where the event repeats a plan made for a straggler, which it does every 1,000 steps."""
+    severity: Severity | None = None
 
 
 @event(Kind.SCALES)
@@ -505,6 +506,7 @@ class Wrong(Event):
     operation: str | None = None
     """The torch operation at which the difference begins."""
     message: str
+    severity: Severity | None = None
 
 
 @event(Kind.WENT_BACK)
@@ -518,6 +520,7 @@ class WentBack(Event):
     epoch: int
     """Number of the last view of the workers that end."""
     message: str
+    severity: Severity | None = None
     has_lost_state: bool = False
     """The cause is a failure that the snapshots did not cover, not silent data corruption."""
 
@@ -531,6 +534,7 @@ class Reviewed(Event):
     doubtful_from: int | None = None
     """The first step that may still be corrupted; absent if none."""
     message: str
+    severity: Severity | None = None
 
 
 @event(Kind.REST)
@@ -585,6 +589,7 @@ class Waiting(Event):
     step: int
     """The last committed step."""
     message: str
+    severity: Severity | None = None
     waited_s: float | None = None
     """Seconds waited; null at the beginning of a wait."""
 
@@ -647,13 +652,15 @@ GROUP_FAILED = "group_failed"
 
 @event(Kind.ERROR)
 class Error(Event):
-    """An error has occurred, or corrupted state was found."""
+    """An error or a warning."""
 
     message: str
+    severity: Severity | None = None
+    """`error` or `warning`; other kinds of events also have `info`. Earlier releases recorded no severity."""
     ended: bool | None = None
     """The node has left the job with this error."""
     is_warning: bool | None = None
-    """The event is only a warning: nothing has failed."""
+    """True if the severity is `warning`, also in runs of earlier releases."""
     reason: str | None = None
     """Kind of the error: `unsaved` for a checkpoint that was not written, `group_failed` for NCCL or gloo."""
     damaged: str | None = None
@@ -663,7 +670,8 @@ class Error(Event):
     step: int | None = None
 
 
-def error_line(error: Mapping[str, Any]) -> str:
-    """Return the line that tells the user of an `Error` event."""
-    who = "" if error.get("rank") is None else f"rank {error['rank']}: "
-    return f"{'warning: ' if error.get('is_warning') else f'error: {who}'}{error.get('message', '')}"
+def message_line(event: Mapping[str, Any]) -> str:
+    """Return the line that tells the user of an event with a severity."""
+    who = "" if event.get("rank") is None else f"rank {event['rank']}: "
+    prefixes = {Severity.INFO: "", Severity.WARNING: "warning: ", Severity.ERROR: f"error: {who}"}
+    return f"{prefixes[severity_of(event)]}{event.get('message', '')}"

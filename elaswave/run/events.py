@@ -95,6 +95,23 @@ class Kind(StrEnum):
     SCRIPT_STOPPED = "script_stopped"
 
 
+class Severity(StrEnum):
+    """How bad the news of a message for the user is."""
+
+    INFO = "info"
+    WARNING = "warning"  # something needs attention, but nothing is lost
+    ERROR = "error"
+
+
+def severity_of(event: Mapping[str, Any]) -> Severity:
+    """Return the severity of a message. Earlier releases recorded none, and only marked their warnings."""
+    if event.get("severity") in tuple(Severity):
+        return Severity(event["severity"])
+    if event.get("kind") != Kind.ERROR:
+        return Severity.INFO
+    return Severity.WARNING if event.get("is_warning") else Severity.ERROR
+
+
 class TypedEvent(Protocol):
     """An event as an object of its class in `event_fields`."""
 
@@ -133,14 +150,15 @@ class Recorder:
         while self._deferred:
             self._deferred.pop(0)()
 
-    def emit(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
-        """Record an event; `kind` is its class in `event_fields`, so that the type checker can check `fields`."""
+    def emit(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> Mapping[str, Any]:
+        """Record and return an event; `kind` is its class in `event_fields`, by which `fields` are type-checked."""
         name = cast(type[TypedEvent], kind).kind
         if name is not Kind.SPAN:
             self.flush_deferred()
         event = {"t": self.clock.wall(), "kind": str(name), **self.identity, **fields}
         for sink in self._sinks:
             sink.emit(event)
+        return event
 
     def close(self) -> None:
         self.flush_deferred()

@@ -19,6 +19,7 @@ from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol import messages as msg
 from elaswave.errors import ElasWaveError, ProtocolError
 from elaswave.run.event_fields import Error
+from elaswave.run.events import Severity
 
 RIVAL_GRACE_S = 30.0  # several times as long as a superseded job takes to find that it has lost its checkpoint folder
 
@@ -351,7 +352,7 @@ class NodeCore:
         turn = next((turn for turn, kind in msg.ERRORS.items() if isinstance(error, kind)), msg.Turn.ENDED)
         self.workers.end_with(now, msg.Turned(turn=turn, reason=str(error)))
         self._pass_on_worker_actions(now)
-        self.actions.append(primary.RecordEvent(Error, message=str(error), ended=True))
+        self.actions.append(primary.RecordEvent(Error, message=str(error), severity=Severity.ERROR, ended=True))
 
     def _tell_coordinator(self, now: float, event: Callable[..., list[primary.Action]], *arguments: object) -> None:
         """Pass an event to the coordinator, if this node is the primary, and route the actions that result.

@@ -24,6 +24,8 @@ from elaswave.control.service.reactor import Reactor
 from elaswave.control.service.tcp import listen_on_seed
 from elaswave.errors import ElasWaveError, ProtocolError
 from elaswave.run.event_fields import Error
+from elaswave.run.events import Severity
+from elaswave.run.telling import tell_error
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -122,7 +124,7 @@ class WorkerConnections:
             return
         worker_id = worker.worker_id
         if isinstance(error, ProtocolError):
-            self._service.recorder.emit(Error, message=f"worker {worker_id or worker.pid}: {error}")
+            tell_error(self._service.recorder, f"worker {worker_id or worker.pid}: {error}")
         self._close(worker)
         if worker_id:
             self._death_sign(worker, Evidence.HANGUP)
@@ -326,7 +328,9 @@ class NodeConnections:
 
         error = self._reactor.receive(peer.stream, handle)
         if isinstance(error, ProtocolError):
-            self._service.recorder.emit(Error, message=f"{peer.host}: {error}")
+            # Only recorded, or anybody who reaches the port could fill the terminal.
+            message = f"{peer.host}: {error}"
+            self._service.recorder.emit(Error, message=message, severity=Severity.WARNING, is_warning=True)
         if error is not None:
             self.close_peer(peer.key)
 

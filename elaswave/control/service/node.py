@@ -33,8 +33,9 @@ from elaswave.control.service.witness import file_witness
 from elaswave.control.size import why_too_large
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.run import run_folder as run_folders
-from elaswave.run.event_fields import Error, Node, Spare, ViewChange
+from elaswave.run.event_fields import Node, Spare, ViewChange
 from elaswave.run.events import Recorder
+from elaswave.run.telling import tell_warning
 
 TICKS_PER_HEARTBEAT = 4
 STOP_TIMEOUT_S = 5.0
@@ -247,8 +248,7 @@ class NodeService:
             case SaveStacks():
                 _save_stacks(action)
             case Warn(message):
-                agent_log.warning("%s", message)
-                self.recorder.emit(Error, message=message, is_warning=True)
+                tell_warning(self.recorder, message)
             case RecordEvent(kind, fields):
                 self.recorder.emit(kind, **fields, **({"node_id": self.node_id} if kind is Spare else {}))
             case Published(view, follows):

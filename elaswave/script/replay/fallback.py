@@ -21,7 +21,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import ClassVar, NoReturn
 
-from elaswave.base.log import worker_log
 from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import is_user_code
 from elaswave.core.member import Member
@@ -29,8 +28,8 @@ from elaswave.core.restart import Request
 from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, exit_report, hidden_output
-from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import has_begun
+from elaswave.run.telling import tell_warning
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.replay.modes import MODE_VARIABLE, Mode, mark
 from elaswave.script.replay.replay import Replay
@@ -101,7 +100,7 @@ class Fallback:
         Returns if this process is no launcher's worker, or the mode can't be marked in the run folder.
         """
         if exit_report.is_worker() and mark(Mode.ALL):
-            self._tell(f"{problem}; from now on, new workers replay all steps")
+            tell_warning(self._member.recorder, f"{problem}; from now on, new workers replay all steps")
             exit_report.exit_with(Fenced(STARTS_AGAIN))
 
     # -- a resumed run -------------------------------------------------------------------------------------------
@@ -130,15 +129,11 @@ class Fallback:
                 if (earlier := restart.request) is not None:
                     request = replace(request, checkpoint=earlier.checkpoint, training=earlier.training)
                 restart.ask(request)
-                self._tell(message)
+                tell_warning(self._member.recorder, message)
                 restart.end_process()
         elif _is_plain_script():
-            self._tell(message)
+            tell_warning(self._member.recorder, message)
             self._execute_anew(mode)
-
-    def _tell(self, message: str) -> None:
-        self._member.recorder.emit(Error, message=message)
-        worker_log.warning(message)
 
     def _execute_anew(self, mode: Mode) -> NoReturn:
         """Replace this process by a new start of its script, which replays in `mode`."""

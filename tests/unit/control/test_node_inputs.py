@@ -252,7 +252,7 @@ def test_a_node_that_is_turned_away_tells_its_workers_and_the_user_why_and_does_
     turned = msg.Turned(turn=turn, reason="because")
     to_worker, record = node.hears(turned)
     assert to_worker == ToWorker("wc", turned)
-    assert record.fields == {"message": "because", "ended": True}
+    assert record.fields == {"message": "because", "severity": "error", "ended": True}
     assert type(node.core.error) is msg.ERRORS[turn]
     assert node.hears(msg.Turned(turn=msg.Turn.ENDED, reason="again")) == []
     assert node.gets(NodeCore.link_closed) == []

@@ -9,7 +9,7 @@ from support.training import TINY
 from elaswave import train
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.data.dataset import split_data
-from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
+from elaswave.run.telling import FOLLOWED_VARIABLE
 
 CODE = """
 import sys

@@ -10,9 +10,9 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.reports import Reports, maxima, sparse_rows
 from elaswave.core.recheck.checker import CorruptionResponse
-from elaswave.launch.telling import tell_error
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.events import StepPart
+from elaswave.run.telling import tell_warning
 from elaswave.script.loop.buffers.buffers import FirstBatch
 from elaswave.script.loop.collectives.batch_collectives import have_all_results
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
@@ -160,7 +160,7 @@ class Reduction:
         """
         loop = self._loop
         if is_news and loop.workers.is_first:
-            tell_error(loop.member.recorder, loop.gradients.describe_noise(self._step.number))
+            tell_warning(loop.member.recorder, loop.gradients.describe_noise(self._step.number))
         if is_news:
             loop.gradients.is_determinism_checked = (
                 False  # the next check is recorded, and tells noise from carried state
