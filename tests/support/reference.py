@@ -46,7 +46,7 @@ elaswave launch configs/train/gpt_tiny.toml --workers 4 --checkpoint.every_steps
 ELASWAVE_SETTINGS="--checkpoint.every_steps 50" torchrun ... train.py
 ```
 
-Spares start before the script, so its config can't set their number: use `elaswave run --spares 2`, or
+Standbys start before the script, so its config can't set their number: use `elaswave run --spares 2`, or
 `--rdzv-conf=spares=2` with torchrun. Invalid settings are refused before anything starts. What must be known before a
 config is read has [environment variables](#environment-variables).
 """
@@ -56,7 +56,7 @@ SCENARIOS_HEAD = """# Scenarios
 
 A scenario is a TOML file with a list of faults, for the option `--faults` of `elaswave launch` and `elaswave run`, and
 for `elaswave inject` ([how to write one](faults.md#write-a-scenario)).
-[`configs/faults/`](../configs/README.md) has one of every kind.
+[`configs/faults/`](../configs/README.md) has ready ones for most kinds.
 
 With a `phase`, the victim causes the fault itself, exactly at that point. Without one, the launcher causes it once
 the step before `step` is committed. So that short steps don't outrun it, the victim waits for it before `reduce`, for
