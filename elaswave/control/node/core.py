@@ -68,6 +68,7 @@ class NodeCore:
     view: View | None = None
     started: str = ""  # UTC start time of the job, once this node is in one
     index: int | None = None
+    coming_ranks: tuple[int, ...] = ()  # the view's `coming`, with the primary's corrections
     error: ElasWaveError | None = None
     is_told_to_stop: bool = False  # by a node that stops the whole job
     _primary_address: msg.Address | None = None
@@ -321,6 +322,7 @@ class NodeCore:
                 if self._known_epoch() < message.view.epoch:
                     self._to_primary(now, msg.Resend())
             case msg.Coming():
+                self.coming_ranks = message.ranks
                 self.workers.forward_pending_replacements(message)
             case msg.StopJob():
                 self.is_told_to_stop = True
@@ -340,6 +342,7 @@ class NodeCore:
         if self.view is not None and view.epoch <= self.view.epoch:
             return
         self.view = view
+        self.coming_ranks = view.coming
         self.workers.view_arrived(now, view, delta)
 
     def _end_with(self, now: float, error: ElasWaveError) -> None:
@@ -347,6 +350,7 @@ class NodeCore:
         if self.error is not None:
             return
         self.error = error
+        self.coming_ranks = ()
         self.coordinator = None
         self.failover.searching = False
         turn = next((turn for turn, kind in msg.ERRORS.items() if isinstance(error, kind)), msg.Turn.ENDED)

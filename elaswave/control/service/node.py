@@ -86,6 +86,7 @@ class NodeService:
         self._commands: collections.deque[Callable[[NodeCore, float], object]] = collections.deque()
         self._state_changed = threading.Condition()
         self.view: View | None = None  # the newest one
+        self.coming_ranks: tuple[int, ...] = ()  # its free ranks for which some node is starting a worker
         self.error: ElasWaveError | None = None  # why this node has left the job; LaunchError and others
         self.finished = False
         self._has_left = False
@@ -178,9 +179,13 @@ class NodeService:
                     self._commands.popleft()(core, now)
                     core.advance(now)
                     self._execute_actions(core)
-                has_left = core.workers.has_left
                 self._publish_state(
-                    view=core.view, error=core.error, finished=core.finished, _index=core.index, _has_left=has_left
+                    view=core.view,
+                    coming_ranks=core.coming_ranks,
+                    error=core.error,
+                    finished=core.finished,
+                    _index=core.index,
+                    _has_left=core.workers.has_left,
                 )
         except BaseException as error:
             self._publish_state(error=LaunchError(f"the node's service failed: {error!r}"))
@@ -318,10 +323,11 @@ class NodeService:
         raise DeadlineExceeded(f"could not {what} within {deadline.timeout_s:g} s")
 
     def wait_empty(self, deadline: Deadline) -> View | None:
-        """Wait until the newest view has no members or the deadline has passed, and return that view."""
+        """Wait until the job has no members and none are coming, or until the deadline; return the newest view."""
         with self._state_changed:
             self._state_changed.wait_for(
-                lambda: self._stopped or self.view is None or not self.view.members, deadline.left_s()
+                lambda: self._stopped or self.view is None or not (self.view.members or self.coming_ranks),
+                deadline.left_s(),
             )
         return self.view
 
