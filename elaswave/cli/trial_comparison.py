@@ -1,5 +1,7 @@
 """Compares what a script trains under elaswave and under torchrun, and says what can't be compared (pure).
 
+## Limits (checks): What `doctor` can compare
+
 If a script shuffles or has dropout, the mean over the steps must be within a factor of 1.5 of torchrun's. A very noisy
 loss of small batches may miss that by chance. A logged number that reaches or crosses zero is not comparable if it
 misses the factor.

@@ -1,5 +1,7 @@
 """The largest job that is supported: what `elaswave bench growth --parts control` has run (pure).
 
+## Limits (launching): The size of a job, and open files
+
 If the lower end of `--nnodes`, with `--nproc-per-node`, exceeds the limit, every agent ends before it starts a worker.
 A running job refuses a node that would take it beyond the limit, and continues. The simulator and the playback accept
 any size, and mark those that a real job may not have.
@@ -10,7 +12,7 @@ link ends with an error that names the limit.
 
 `ulimit -n 1024` is enough for ElasWave's own connections. From about a thousand ranks on, a job needs a higher hard
 limit with gloo, with a script's own `TCPStore`, for a sharded script's own large reductions, and on CPUs with the
-built-in transport. `communicator.tree` says which workers connect to each other.
+built-in transport.
 """
 
 SUPPORTED_WORKERS = 4096

@@ -158,7 +158,7 @@ class Stopped(Event):
 
 @event(Kind.VIEW)
 class ViewChange(Event):
-    """The membership has changed; written by the primary before it publishes the view."""
+    """The membership has changed; written by the coordinator before it publishes the view."""
 
     epoch: int
     members: Sequence[tuple[int, str, int]]
@@ -167,9 +167,9 @@ class ViewChange(Event):
     paused: bool
     """Whether the job has too few workers to run."""
     node_id: str
-    """The primary's node."""
+    """The coordinator's node."""
     term: int
-    """How often the primary has changed."""
+    """How often the coordinator has changed."""
     follows: int
     """Number of the previous view, 0 for the first."""
 
@@ -345,7 +345,7 @@ class Recovered(ByWorker):
     bytes_moved: int = 0
     """Bytes of state that this worker has received."""
     choice: str | None
-    """The decision whether to wait for a spare, null if none is expected."""
+    """The decision whether to wait for a standby, null if none is expected."""
     stage: int | None = None
     """Pipeline stage, -1 for none."""
     layers: Sequence[tuple[int, int]] = ()
@@ -445,7 +445,7 @@ class Slow(Event):
     slow: bool
     message: str
     micro_batches: Sequence[int] | None = None
-    """Number of the worker's micro-batches before and after; absent if a spare replaces it. The same for `layers`."""
+    """Number of the worker's micro-batches before and after; absent if a standby replaces it. The same for `layers`."""
     layers: Sequence[int] | None = None
 
 
@@ -570,10 +570,10 @@ class SilenceFields(TypedDict, total=False):
 
 @event(Kind.SPARE)
 class Spare(Event):
-    """A spare is ready, was activated, or has ended."""
+    """A standby is ready, was activated, or has ended."""
 
     worker_id: str
-    """Id of the spare, whose process id is the next field."""
+    """Id of the standby, whose process id is the next field."""
     pid: int | None
     node_id: str = recorded()
     what: str

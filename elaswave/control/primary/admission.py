@@ -1,5 +1,7 @@
 """Decides whom a primary refuses or delays: nodes beyond the limit or not ready, incompatible and late workers.
 
+## Limits (launching): Nodes that join
+
 A node with `--nnodes=1` never joins another, and `elaswave launch` takes up to 512 nodes; if it lacks workers, it
 prints the command that adds one. A failed node can be replaced once its failure is certain (`elasticity.suspicion_s`),
 and one that has left at once. A node that was cut off never starts a job of its own, and exits with 1 if the job is

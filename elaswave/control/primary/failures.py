@@ -3,7 +3,9 @@
 A single failed worker is replaced. The job ends when every member has failed, or when members fail in the same step in
 several views in a row: then the cause is the step, not the worker.
 
-In detail, the job ends in these cases:
+## Limits (launching): Errors that end a job
+
+A worker that fails is replaced, but the job ends in these cases:
 
 - Every worker has failed, as a member or before joining.
 - All but one have raised at the start, and no replacement has done better.
