@@ -77,7 +77,9 @@ class ProcessWatch:
         self.close()
 
 
-def wait_for_end(pid: int, deadline: Deadline) -> None:
-    if (watch := ProcessWatch.open(pid)) is not None:
-        with watch:
-            watch.wait(deadline)
+def wait_for_end(pid: int, deadline: Deadline) -> bool:
+    """Wait for the end of a process, and return whether it has ended by the deadline."""
+    if (watch := ProcessWatch.open(pid)) is None:
+        return True
+    with watch:
+        return watch.wait(deadline)

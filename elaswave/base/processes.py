@@ -15,9 +15,13 @@ from elaswave.base.topology import MACHINE_DIGITS
 
 _STOPPED_STATES = frozenset("tT")
 _RUNNING_STATES = frozenset("RD")
+_FLAGS_FIELD = 6  # field 9 in proc_pid_stat(5)
 _CPU_TIME_FIELDS = slice(11, 15)  # fields 14 to 17 in proc_pid_stat(5)
 _THREADS_FIELD = 17  # field 20 in proc_pid_stat(5)
+_PENDING_FIELD = 28  # field 31 in proc_pid_stat(5)
 _EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
+_PF_EXITING = 0x4  # in the kernel's include/linux/sched.h
+_SIGKILL_BIT = 1 << 8
 
 
 def _stat(pid: int) -> list[str] | None:
@@ -37,6 +41,24 @@ def is_running(pid: int) -> bool:
     """Return whether the main thread of a process runs, waits for a processor, or waits for a disk."""
     fields = _stat(pid)
     return fields is not None and fields[0] in _RUNNING_STATES
+
+
+def is_exiting(thread: int) -> bool:
+    """Return whether the kernel has begun to take a thread apart; a pid stands for the main thread."""
+    fields = _stat(thread)
+    return fields is not None and bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING)
+
+
+def is_ending(pid: int) -> bool:
+    """Return whether a process will never run its code again, as each of its threads exits or has got SIGKILL."""
+    with contextlib.suppress(OSError):
+        return _is_thread_ending(pid) and all(map(_is_thread_ending, map(int, os.listdir(f"/proc/{pid}/task"))))
+    return False
+
+
+def _is_thread_ending(thread: int) -> bool:
+    fields = _stat(thread)
+    return fields is None or bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING or int(fields[_PENDING_FIELD]) & _SIGKILL_BIT)
 
 
 def cpu_seconds(pid: int) -> float:
@@ -165,6 +187,12 @@ def kill_session(pid: int, number: int = signal.SIGKILL) -> None:
     """Signal a process and all that it started, if it leads its own session."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, number)
+
+
+def end_as_first_process() -> None:
+    """Let SIGTERM end this process also as PID 1 of a container, to which the kernel sends no unhandled signal."""
+    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
 
 
 def host_id() -> str:

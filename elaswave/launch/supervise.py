@@ -14,8 +14,10 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from types import FrameType
 
+from elaswave.base.child_process import ChildProcess, why_not_replaced
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import log
+from elaswave.base.process_watch import wait_for_end
 from elaswave.base.processes import describe_exit, kill_session
 from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
@@ -24,6 +26,7 @@ from elaswave.launch.worker import exit_report, successor
 
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_LOOK_S = 0.2
 
 
 class Supervisor:
@@ -47,7 +50,9 @@ class Supervisor:
         history = RestartHistory()
         while True:
             with closing(Mailbox()) as worker_mailbox:
-                exit_code, lived_s = self._run_once(history.restarts, worker_mailbox)
+                started_s = SYSTEM.monotonic()
+                worker, exit_code = self._run_once(history.restarts, worker_mailbox)
+                lived_s = SYSTEM.monotonic() - started_s
             self._successor_variables = successor.variables_after(worker_mailbox, self._successor_variables)
             if self._stop_signal is not None:
                 return shell_status(exit_code)
@@ -61,13 +66,15 @@ class Supervisor:
                     _log(f"worker ended ({describe_exit(exit_code)}); not restarting it: {decision.why}")
                 return 0 if exit_code == bootstrap.EXIT_DIFFERS else shell_status(exit_code)  # the others go on
             _log(f"worker died ({describe_exit(exit_code)}); restarting it in {decision.delay_s:.1f} s")
-            self._pause(decision.delay_s)
+            self._pause(decision.delay_s, worker)
             if self._stop_signal is not None:
                 return shell_status(exit_code)
+            if worker.lingers():
+                _log(f"not restarting it: {why_not_replaced(worker.pid)}")
+                return shell_status(exit_code)
 
-    def _run_once(self, restarts: int, worker_mailbox: Mailbox) -> tuple[int, float]:
-        """Run one worker to its end, and return its exit code and the seconds that it has lived."""
-        started_s = SYSTEM.monotonic()
+    def _run_once(self, restarts: int, worker_mailbox: Mailbox) -> tuple[ChildProcess, int]:
+        """Run one worker to its end, and return it with its exit code."""
         if (file := os.environ.get(exit_report.ERROR_FILE)) and os.path.exists(file):
             with suppress(OSError):
                 os.remove(file)  # torchrun would show the previous worker's error
@@ -88,11 +95,13 @@ class Supervisor:
         self._child = subprocess.Popen(self._command, env=environment, start_new_session=True)
         if self._stop_signal is not None:  # it arrived while there was no child to forward it to
             self._kill_group(self._stop_signal)
-        os.waitid(os.P_PID, self._child.pid, os.WEXITED | os.WNOWAIT)
+        worker = ChildProcess(self._child)
+        while not (wait_for_end(worker.pid, Deadline(_LOOK_S)) or worker.has_ended()):
+            pass
         self._kill_group(signal.SIGKILL)  # its leftover children; it isn't reaped yet, so its pid can't be reused
-        exit_code = self._child.wait()
+        exit_code = worker.kill()
         self._child = None
-        return exit_code, SYSTEM.monotonic() - started_s
+        return worker, exit_code
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:
         """Pass a signal on to the worker's processes; after one that asks to stop, no worker is started again."""
@@ -104,10 +113,11 @@ class Supervisor:
         if self._child is not None:
             kill_session(self._child.pid, number)
 
-    def _pause(self, delay_s: float) -> None:
+    def _pause(self, delay_s: float, worker: ChildProcess) -> None:
+        """Wait for `delay_s`, and until the ended worker is gone or counts as stuck; a stop signal ends the wait."""
         deadline = Deadline(delay_s)
-        while self._stop_signal is None and not deadline.passed():
-            time.sleep(min(deadline.left_s(), 0.2))
+        while self._stop_signal is None and (not deadline.passed() or (worker.lingers() and not worker.is_stuck())):
+            time.sleep(min(deadline.left_s(), _LOOK_S) or _LOOK_S)
 
 
 def main() -> int:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.launch_job import Event, ToyJob
+from support.unkillable import held
 
 from elaswave.launch import bootstrap
 
@@ -88,3 +89,42 @@ def test_a_spare_that_the_finished_job_dismisses_has_not_failed(job: ToyJob):
     last.touch()
     assert job.ended(agent) == 0
     assert "spares end before" not in job.output(agent)
+
+
+@pytest.mark.slow
+def test_a_worker_that_cannot_be_killed_blocks_nothing_and_keeps_its_rank_free(job: ToyJob):
+    agent = job.torchrun(3, options=[*FAST, "--monitor-interval=1000"])
+    first = job.wait_joined(range(3))
+
+    def wait_named(pid: int) -> None:
+        job.wait_until(lambda: f"process {pid} can't be killed" in job.output(agent))
+
+    with held(first[2]):
+        with held(first[1]):
+            mark = job.mark()
+            for rank in (1, 2):
+                os.kill(first[rank], signal.SIGKILL)
+            for rank in (1, 2):
+                wait_named(first[rank])
+            os.kill(first[0], signal.SIGUSR2)  # which ends it
+            job.wait_joined([0], mark)
+            assert sum(event["event"] == "started" for event in job.events[mark:]) == 1
+        job.wait_joined([1], mark)  # its process has gone after all
+        job.finish()
+        assert job.ended(agent) == 0
+
+
+@pytest.mark.slow
+def test_a_node_that_leaves_while_the_others_are_started_again_has_left_a_job_that_goes_on(job: ToyJob):
+    pause = job.folder / "pause"
+    options = [f"{FAST[0]},leave_status=75", "--monitor-interval=1000"]
+    staying = job.torchrun(1, "2", options=options, environment={"TOY_PAUSE": str(pause)})
+    leaving = job.torchrun(1, "2", options=options)
+    job.wait_joined(range(2))
+    mark = job.mark()
+    pause.touch()
+    job.wait(job.after(mark, lambda event: event["event"] == "started"))
+    leaving.terminate()
+    assert job.ended(leaving) == 75, job.story()
+    staying.terminate()
+    assert job.ended(staying) == 128 + signal.SIGTERM, job.story()

@@ -2,7 +2,8 @@
 
 Environment: TOY_EVENTS (a FIFO for JSON lines), TOY_STOP (the job is done once this file exists), TOY_STAYS (members
 end only once this file exists, too), TOY_FAIL (exit 1 at once),
-TOY_COMING (tell which ranks are coming, after every message).
+TOY_COMING (tell which ranks are coming, after every message), TOY_PAUSE (members leave once this file exists, and new
+processes don't join).
 """
 
 from elaswave.launch import bootstrap
@@ -70,6 +71,9 @@ def work(agent: NodeClient, view: View) -> None:
             agent.depart()
             tell("departed", rank=rank)
             return
+        if os.path.exists(os.environ.get("TOY_PAUSE", "")):
+            agent.depart()
+            os._exit(bootstrap.EXIT_GOES_BACK)
         if stop.exists():
             agent.finish()
             tell("finished", rank=rank)
@@ -83,6 +87,8 @@ def main() -> int:
     if os.environ.get("TOY_FAIL"):
         say(sys.stderr, "toy: this cannot work")
         return 1
+    while os.path.exists(os.environ.get("TOY_PAUSE", "")):
+        select.select([], [], [], LOOK_S)
     agent = NodeClient.connect(deadline=Deadline(30))
     tell("ready")
     try:

@@ -34,6 +34,7 @@ from pathlib import Path
 from types import CodeType
 from typing import Any, ClassVar, NoReturn
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.patches import Patch
 from elaswave.base.process_watch import ProcessWatch
@@ -92,7 +93,6 @@ _ARG_END = 46
 STARTS_MAX = 3
 IMPORT_TIMEOUT_S = 120.0
 FORK_TIMEOUT_S = 15.0
-STOP_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
 
 _environment_at_fork: dict[str, str] = {}  # of a forked program, for which the kernel shows that of its server
@@ -540,8 +540,7 @@ class ForkServer:
 
     def stop(self) -> None:
         """Kill the server. Its workers keep running."""
-        self._process.kill()
-        self._process.wait(STOP_TIMEOUT_S)
+        ChildProcess(self._process).kill()
         self._socket.close()  # a living server would take this for the end of the agent
 
 

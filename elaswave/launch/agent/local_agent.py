@@ -43,9 +43,8 @@ if TYPE_CHECKING:
     from elaswave.launch.agent.rendezvous import ElasticRendezvous
 
 EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
-WAIT_FOR_OTHERS_S = (
-    2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
-)
+WAIT_FOR_OTHERS_S = 2.0  # how long a node that has left waits for the others to leave, too, which decides its status
+MONITOR_INTERVAL_MAX_S = 0.1  # torch's default; its loop sleeps through signals, notices and the deaths of workers
 
 
 class PerRankContext(SubprocessContext):
@@ -67,6 +66,7 @@ class ElasticAgent(LocalElasticAgent):
     def __init__(self, program: Program, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
         """Set up torch's agent for the workers' `program`, whose fork server is importing already."""
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
+        spec.monitor_interval = min(spec.monitor_interval, MONITOR_INTERVAL_MAX_S)
         super().__init__(spec, *args, **kwargs)
         self._program = program
         self._handler.local_world_size = spec.local_world_size

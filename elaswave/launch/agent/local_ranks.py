@@ -20,7 +20,7 @@ from elaswave.base.processes import describe_exit
 from elaswave.launch import write_sandbox
 from elaswave.launch.agent.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
 from elaswave.launch.agent.program import Program
-from elaswave.launch.agent.worker_process import WorkerProcess
+from elaswave.launch.agent.worker_process import WorkerProcess, kill_together
 from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.restarts.policy import RestartHistory
 from elaswave.launch.worker import exit_report
@@ -47,6 +47,12 @@ class Rank:
     successor_variables: dict[str, str] = field(default_factory=dict)  # if its process is to be the main worker
     failed_setups: int = 0  # new processes in a row whose script has failed before its first step
     history: RestartHistory = field(default_factory=RestartHistory)
+    earlier_processes: list[WorkerProcess] = field(default_factory=list)  # that lingered when a spare took over
+
+    @property
+    def lingering(self) -> list[WorkerProcess]:
+        """Its processes that have ended, but that the kernel has not removed; they may still have its GPU."""
+        return [process for process in (*self.earlier_processes, self.process) if process.child.lingers()]
 
 
 class LocalRanks:
@@ -117,7 +123,10 @@ class LocalRanks:
     # -- starting ----------------------------------------------------------------------------------------------
 
     def restart(self, rank: Rank) -> None:
-        """Start a new process for a rank; if that fails, schedule another try a little later."""
+        """Start a new process for a rank; if that fails, or its GPU isn't free, schedule another try."""
+        if rank.lingering:
+            rank.restart_at_s = SYSTEM.monotonic()
+            return
         rank.restart_count += 1
         rank.environment["TORCHELASTIC_RESTART_COUNT"] = str(rank.restart_count)
         destination = self.logs.for_restart(rank.local_rank, rank.restart_count)
@@ -164,6 +173,7 @@ class LocalRanks:
         process.local_rank_id = rank.local_rank
         self._context.subprocess_handlers[rank.local_rank] = process
         self.logs.switch(rank.local_rank, destination)
+        rank.earlier_processes = rank.lingering
         rank.process = process
         rank.has_joined = False
         rank.is_replacement = True
@@ -182,8 +192,7 @@ class LocalRanks:
     # -- ending ------------------------------------------------------------------------------------------------
 
     def kill_all(self) -> None:
-        for rank in self.active:
-            rank.process.kill()
+        kill_together([rank.process for rank in self.active])
 
     def retire(self, rank: Rank) -> None:
         """Mark a rank as inactive, so that it gets no further process."""

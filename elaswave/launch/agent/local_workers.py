@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base import outages, patient_reads
+from elaswave.base.child_process import why_not_replaced
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.formatting import size
 from elaswave.base.host_memory import MemoryGauge
@@ -23,6 +24,7 @@ from elaswave.launch.agent.output import WaitNotice
 from elaswave.launch.agent.program import Program
 from elaswave.launch.agent.script_errors import ScriptErrors
 from elaswave.launch.agent.spares import Spares
+from elaswave.launch.agent.worker_process import kill_together
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.launch.mailbox import MainWork, Topic
@@ -201,10 +203,18 @@ class LocalWorkers:
         self.ranks.warn(f"{problem}. Give the job more, or use fewer workers or loader processes on this node")
 
     def _replace_if_due(self, rank: Rank, due_s: float) -> None:
-        """Give a rank a spare or a new process once the time `due_s` has come; retire it if the job has finished."""
+        """Give a rank a spare or a new process once the time `due_s` has come.
+
+        The rank is retired if the job has finished, or if an earlier process of it can't be killed.
+        """
         waited_s = SYSTEM.monotonic() - due_s
         if self.ranks.is_job_finished and not self.rounds.keeps_processes:
             self.ranks.retire(rank)
+        elif stuck := [process for process in rank.lingering if process.child.is_stuck()]:
+            why = why_not_replaced(stuck[0].pid)
+            if self.rounds.keeps_processes:  # its script can't run without a rank
+                raise LaunchError(why)
+            self._give_up(rank, why, None)
         elif waited_s >= 0 and (rank.successor_variables or not self._assign_or_await_spare(rank, waited_s)):
             self.ranks.restart(rank)
 
@@ -391,9 +401,9 @@ class LocalWorkers:
     def kill_newcomers(self) -> None:
         """Kill the processes of ranks that have not joined the job yet."""
         view = self.ranks.service.view
-        for rank in self.ranks.active:
-            if not rank.has_joined and (view is None or view.rank_of(rank.process.worker_id) is None):
-                rank.process.kill()
+        members = () if view is None else view.worker_ids()
+        unjoined = [rank.process for rank in self.ranks.active if not rank.has_joined]
+        kill_together([process for process in unjoined if process.worker_id not in members])
 
     def kill_all(self) -> None:
         self.ranks.kill_all()

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from torch.distributed.elastic.multiprocessing import tail_log  # by module: `torch_contract` must see a missing class
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.launch.bootstrap import SUPERVISE, SUPERVISED
@@ -28,7 +29,6 @@ ERROR_KINDS_MAX = (
 FORMING_S = 15.0  # after this time, a job of several nodes that has not formed says what it lacks
 PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
 EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
-STOP_TIMEOUT_S = 5.0
 
 
 class OutputPaths(NamedTuple):
@@ -246,6 +246,5 @@ class MonitorProcess:
     def stop(self) -> None:
         """Kill the process that serves the job's monitoring page, if it runs."""
         if self._process is not None:
-            self._process.kill()
-            self._process.wait(STOP_TIMEOUT_S)
+            ChildProcess(self._process).kill()
             self._process = None

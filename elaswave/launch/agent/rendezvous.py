@@ -25,6 +25,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.limits import raise_open_files_limit
 from elaswave.base.linux import require_linux
 from elaswave.base.log import agent_log
+from elaswave.base.processes import end_as_first_process
 from elaswave.base.topology import LOOPBACK_ONLY
 from elaswave.errors import ElasWaveError, LaunchError
 from elaswave.launch import bootstrap
@@ -32,7 +33,6 @@ from elaswave.launch.agent import torchrun_flags
 from elaswave.launch.agent.output import MonitorProcess
 from elaswave.launch.agent.torchrun_flags import TorchrunFlags
 from elaswave.launch.worker.arrival import WORKERS
-from elaswave.launch.worker.notices import end_as_first_process
 from elaswave.run import run_folder
 
 if TYPE_CHECKING:

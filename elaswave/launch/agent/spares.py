@@ -11,7 +11,7 @@ from elaswave.launch.agent.copies import CopyListener
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.agent.memory_guard import MemoryGuard
 from elaswave.launch.agent.output import OutputPaths
-from elaswave.launch.agent.worker_process import WorkerProcess
+from elaswave.launch.agent.worker_process import WorkerProcess, kill_together
 from elaswave.launch.restarts.policy import Action, RestartHistory, WorkerEnd, decide
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.arrival import SPARE
@@ -78,9 +78,13 @@ class Spares:
     def take_over(self, rank: Rank) -> bool:
         """Let a hot spare take over a rank whose process has ended; return False if no spare is ready.
 
-        The node's service chooses the spare, and may have activated it already.
+        The node's service chooses the spare, and may have activated it already. Only such a spare gets a rank whose
+        process lingers: it knows that process, and keeps off the GPU while that is there.
         """
-        activated = self._ranks.service.spare_pid_for(rank.local_rank) if self._spares else None
+        service = self._ranks.service
+        if rank.lingering and not any(service.has_local_rank(spare.process.worker_id) for spare in self._spares):
+            return False
+        activated = service.spare_pid_for(rank.local_rank) if self._spares else None
         if activated is None:
             return False
         _, worker_id = activated
@@ -139,8 +143,8 @@ class Spares:
 
     def kill_all(self) -> None:
         """Kill this node's spare workers, and drop the forks that were announced as the next spares."""
+        kill_together([spare.process for spare in self._spares])
         for spare in self._spares[::-1]:
-            spare.process.kill()
             self._remove(spare)
         self._copies.drop_all()
 

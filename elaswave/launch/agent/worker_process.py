@@ -5,13 +5,13 @@ Everything here runs in the agent's main thread, as the kernel kills a worker wh
 
 import os
 import secrets
-import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.device import WORKSPACE
 from elaswave.base.process_watch import wait_for_end
@@ -25,6 +25,8 @@ from elaswave.launch.launch_settings import HAS_SET_WORKSPACE, UNPATCHED
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited.marks import Marks
 from elaswave.launch.worker.exit_report import ERROR_FILE
+
+LOOK_S = 0.5  # between two looks at whether a process is stuck at its end, which no event tells
 
 
 def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
@@ -67,6 +69,7 @@ class WorkerProcess(SubprocessHandler):
         except BaseException:
             self.mailbox.close()
             raise
+        self.child = ChildProcess(self.proc)
 
     def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
         """Create the process: adopt a former spare's fork if one was given, or use the fork server, or start Python.
@@ -109,31 +112,40 @@ class WorkerProcess(SubprocessHandler):
         Once it has ended, this also kills the processes that it has started.
         """
         self.marks.record()
-        if self.exit_code is None and os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        if self.exit_code is None and self.child.has_ended():
             self.kill()
         return self.exit_code
 
     def wait(self, deadline: Deadline) -> int | None:
         """Wait until the process has ended or the deadline has passed, and return what `poll` returns."""
-        if self.exit_code is None:
-            wait_for_end(self.pid, deadline)
-        return self.poll()
+        while self.poll() is None and not deadline.passed():
+            if wait_for_end(self.pid, Deadline(min(deadline.left_s(), LOOK_S))):
+                self.kill()
+        return self.exit_code
 
     def send_signal(self, number: int) -> None:
         if self.exit_code is None:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kill the process with all that it has started, wait for it, and release its mailbox, sandbox and logs."""
+        """Kill the process with all that it has started, wait briefly, and release its mailbox, sandbox and logs."""
         if self.exit_code is not None:
             self.mailbox.close()  # torch may have reaped it
             return
-        self.send_signal(signal.SIGKILL)  # a process that was just forked leads no session yet
+        self.child.begin_kill()  # a process that was just forked leads no session yet
         kill_session(self.pid)  # before it is reaped: until then its pid can't be reused
-        self.proc.wait()
+        self.child.kill()
         self.mailbox.close()
         self.marks.record()
         write_sandbox.remove_abandoned_folders()
         for file in (self._stdout, self._stderr):
             if file is not None:
                 file.close()
+
+
+def kill_together(processes: Sequence[WorkerProcess]) -> None:
+    """Kill several processes, and wait only once: a hung driver holds all of them."""
+    for process in processes:
+        process.child.begin_kill()
+    for process in processes:
+        process.kill()

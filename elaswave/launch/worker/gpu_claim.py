@@ -4,8 +4,8 @@ A framework's worker sees only that GPU. A framework's standby sees none until i
 does, it gets no context beside a worker's. `gpu_gate` lets it run up to its first use of the GPU all the same.
 
 A replacement takes the GPU of the failed worker, also if that has another index by now, and waits until the old process
-has exited. In a framework's `from_pretrained`, a `device_map` that names one GPU means the worker's own, and `"auto"`
-takes no other. Parameters on another worker's GPU are refused.
+has exited. If that can't be killed, the GPU stays unused. In a framework's `from_pretrained`, a `device_map` that names
+one GPU means the worker's own, and `"auto"` takes no other. Parameters on another worker's GPU are refused.
 
 Where a standby waits:
 
@@ -23,6 +23,7 @@ import threading
 from collections.abc import Callable
 
 from elaswave.base import gpus
+from elaswave.base.child_process import LINGER_TIMEOUT_S, why_not_replaced
 from elaswave.base.clock import Deadline
 from elaswave.base.gpus import NODE_GPUS, VISIBLE, Gpu
 from elaswave.base.process_watch import wait_for_end
@@ -35,7 +36,6 @@ GPUS_OF_RANKS = "ELASWAVE_GPUS_OF_RANKS"
 """The environment variable that lists, with commas, the one GPU that each local rank sees; it is set with torchrun's
 `--virtual-local-rank`."""
 NO_GPU = "999"  # hides all from the driver, while libraries that read the variable count one
-EXIT_TIMEOUT_S = 30.0  # for the process that had the GPU before
 
 
 class GpuClaim:
@@ -120,7 +120,7 @@ class GpuClaim:
     def _claim(self, local_rank: int) -> None:
         """Start the driver with the GPU of a local rank, and wait until the process that had this GPU has exited.
 
-        Ends this worker if the driver doesn't show that GPU.
+        Ends this worker if the driver doesn't show that GPU, or if that process stays.
         """
         if self.index is not None:
             return
@@ -135,8 +135,8 @@ class GpuClaim:
             exit_or_raise(Faulty(f"the driver no longer finds its GPU {gpu.label} ({gpu.uuid})"))
         self.index = self.seen.index(gpu.uuid)
         # The driver frees a process's memory when its files close, which may be seconds after its death is known.
-        if self._predecessor_pid:
-            wait_for_end(self._predecessor_pid, Deadline(EXIT_TIMEOUT_S))
+        if self._predecessor_pid and not wait_for_end(self._predecessor_pid, Deadline(LINGER_TIMEOUT_S)):
+            exit_or_raise(Faulty(why_not_replaced(self._predecessor_pid)))
 
 
 def gpus_of_ranks(visible: str | None, workers: int) -> str:

@@ -98,12 +98,6 @@ def _write_to_terminal(file: io.FileIO, data: bytes) -> int:
         return len(data)
 
 
-def end_as_first_process() -> None:
-    """Let SIGTERM end this process also as PID 1 of a container; else `docker stop` times out on a waiting node."""
-    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
-
-
 def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
     """Call `leave` at the first SIGTERM, SIGINT or SIGUSR1, so that the worker can finish its step before it ends.
 

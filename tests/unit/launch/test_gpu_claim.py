@@ -65,6 +65,12 @@ def test_a_standby_sees_no_gpu_until_it_needs_one_and_its_predecessor_is_gone(dr
     assert (driver.seen, os.environ[VISIBLE], claim.index) == (["GPU-b"], "1", 0)
 
 
+def test_a_standby_keeps_off_the_gpu_of_a_process_that_stays(driver, monkeypatch):
+    monkeypatch.setattr(gpu_claim, "LINGER_TIMEOUT_S", 0.0)
+    with pytest.raises(Faulty, match=f"process {os.getpid()} can't be killed"):
+        standby(1, os.getpid()).before_first_use()
+
+
 @pytest.mark.parametrize(("visible", "expected"), [(None, "0,1"), ("5, GPU-a,7", "5,GPU-a")])
 def test_virtual_local_ranks_get_the_first_gpus_of_their_agent(visible, expected):
     assert gpus_of_ranks(visible, 2) == expected

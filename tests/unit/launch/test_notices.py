@@ -112,12 +112,11 @@ def test_a_later_signal_insists():
     assert notice.signal == signal.SIGTERM
 
 
-def test_the_first_process_of_a_container_ends_at_a_signal():
+def test_the_first_process_of_a_container_ends_at_a_signal(tmp_path):
     if os.geteuid() or shutil.which("unshare") is None:
         pytest.skip("only root may make a namespace for processes")
-    code = "from elaswave.launch.worker import notices; notices.end_as_first_process(); print(1, flush=True); input()"
-    command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-c", code]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as outside:
+    serve = [sys.executable, "-m", "elaswave.cli.main", "serve", tmp_path, "--patient", "--listen=127.0.0.1:0"]
+    with subprocess.Popen(["unshare", "--pid", "--fork", "--kill-child", *serve], stdout=subprocess.PIPE) as outside:
         outside.stdout.readline()
         (first,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text().split()
         os.kill(int(first), signal.SIGTERM)
