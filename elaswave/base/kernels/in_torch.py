@@ -1,7 +1,7 @@
 """The loops of `loops.c` as torch operations, for tensors on any device: the same bits, slower.
 
 Each line is one operation: a compiler that fused several of them might round once where C rounds twice. On GPUs
-Triton's kernels add up and digest instead, if they have the same bits there, which a process checks at first use.
+Triton's kernels do the work instead, if they have the same bits there, which a process checks at first use.
 
 `elaswave doctor` says why a process has fallen back to these operations.
 """
@@ -161,28 +161,35 @@ def _tensor_at(address: int, width: int, size: int) -> torch.Tensor:
 
 
 def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Sequence[float]) -> None:
-    """Apply one AdamW update with plain torch operations, bitwise identical to the C kernel `loops.adamw`.
+    """Apply one AdamW update on any device, bitwise identical to the C kernel `loops.adamw`.
 
     `before` contains the weights, both moments and the gradient, and `after` receives their new values. `stretches`
     lists the (start, stop) ranges to update, and `factors` the hyperparameters.
     """
+    is_dense = all(tensor.is_contiguous() for tensor in (*before, *after))
+    keeps_gradient = len(after) == len(before)
+    kernels = _kernels(before[0].device) if is_dense and not keeps_gradient else PLAIN
+    for start, stop in stretches.tolist():
+        kernels.adamw([tensor[start:stop] for tensor in before], [tensor[start:stop] for tensor in after], factors)
+
+
+def _adamw(before: Tensors, after: Tensors, factors: Sequence[float]) -> None:
+    """Update one stretch of `adamw` with plain torch operations, for devices without Triton's kernels."""
     # as tensors: some devices divide by a number by multiplying with its reciprocal
     on_host = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
     on_device = on_host.to(before[0].device, non_blocking=True)
     scale, decay, first_weight, second_decay, second_weight, bias_correction2_sqrt, eps, rate = on_device.unbind()
-    for start, stop in stretches.tolist():
-        weights, exp_avg, exp_avg_sq, gradient = (tensor[start:stop] for tensor in before)
-        if gradient.dtype is torch.int64:
-            gradient = to_float(gradient)
-        gradient = gradient * scale
-        exp_avg = exp_avg + (gradient - exp_avg) * first_weight
-        exp_avg_sq = exp_avg_sq * second_decay + (gradient * gradient) * second_weight
-        deviation = exp_avg_sq.double().sqrt().float()  # some libraries don't round float32 roots correctly
-        new_weights = weights * decay - exp_avg * rate / (deviation / bias_correction2_sqrt + eps)
-        for tensor, value in zip(
-            after, (new_weights, exp_avg, exp_avg_sq, gradient), strict=False
-        ):  # the gradient may have no output
-            tensor[start:stop].copy_(value)
+    weights, exp_avg, exp_avg_sq, gradient = before
+    if gradient.dtype is torch.int64:
+        gradient = to_float(gradient)
+    gradient = gradient * scale
+    exp_avg = exp_avg + (gradient - exp_avg) * first_weight
+    exp_avg_sq = exp_avg_sq * second_decay + (gradient * gradient) * second_weight
+    deviation = exp_avg_sq.double().sqrt().float()  # some libraries don't round float32 roots correctly
+    new_weights = weights * decay - exp_avg * rate / (deviation / bias_correction2_sqrt + eps)
+    # The gradient may have no output.
+    for tensor, value in zip(after, (new_weights, exp_avg, exp_avg_sq, gradient), strict=False):
+        tensor.copy_(value)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -294,7 +301,12 @@ def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
 KINDS = ("cuda", "xpu")  # device types that Triton supports
 TRIED = 70_001  # elements in a comparison: not a multiple of a vector, and more than one block of positions
 PLAIN = SimpleNamespace(
-    add_fixed=_add_fixed, add_stacks=_add_stacks, to_float=_to_float, weigh=_weigh, square_lanes=_square_lanes
+    add_fixed=_add_fixed,
+    add_stacks=_add_stacks,
+    to_float=_to_float,
+    weigh=_weigh,
+    square_lanes=_square_lanes,
+    adamw=_adamw,
 )
 
 
@@ -390,7 +402,23 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     def squared(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
         return [implementation.square_lanes([values[-131 * 45 :].view(131, 5, 9), values[-3:]])]
 
-    checks = {"sums": added, "received gradients": stacked, "means": converted, "digests": weighed, "norms": squared}
+    def stepped(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        """Try `adamw` in place, with a float32 gradient and with fixed-point sums, and return the new state."""
+        size = len(table) - 1
+        state = [values[-size:].clone(), values[:size].clone(), values[:size].square()]
+        factors = 0.37, 1 - 3e-5, 0.1, 0.999, 0.001, 0.083, 1e-8, 6e-3
+        for gradient in (values[:: TRIED // size][:size].contiguous(), table[1:] >> 20):
+            implementation.adamw([*state, gradient], state, factors)
+        return state
+
+    checks = {
+        "sums": added,
+        "received gradients": stacked,
+        "means": converted,
+        "digests": weighed,
+        "norms": squared,
+        "AdamW": stepped,
+    }
     for name, check in checks.items():
         if not all(map(torch.equal, check(kernels), check(PLAIN))):
             return f"Triton's kernel for {name} gives other results there than torch"

@@ -1,7 +1,8 @@
 """Triton kernels for passes over tensors: each reads memory once, where torch operations read it several times.
 
 One launch does all tensors: each program works on a part of one, whose addresses are in a row of a table. Sums across
-programs are integer sums, so their order doesn't change the bits. Import this only if Triton is installed.
+programs are integer sums, so their order doesn't change the bits. AdamW needs no table, as it works on a flat shard.
+Import this only if Triton is installed.
 """
 
 import struct
@@ -275,3 +276,58 @@ def square_lanes(matrices: Tensors) -> torch.Tensor:
     ]
     _run(_square_lanes, rows, [-(-length * LANES // SIZE) for length in lengths], partial_sums, LANES=LANES)
     return partial_sums
+
+
+@triton.jit
+def _divide(dividend, divisor):
+    """Divide float32 numbers with correct rounding: Triton's own division is approximate, but not that of float64."""
+    return (dividend.to(tl.float64) / divisor.to(tl.float64)).to(tl.float32)
+
+
+# A variant for each alignment would make a new layout of the shards wait for the compiler.
+@triton.jit(
+    do_not_specialize=["weights", "first", "second", "gradient", "new_weights", "new_first", "new_second", "size"]
+)
+def _adamw(
+    weights,
+    first,
+    second,
+    gradient,
+    new_weights,
+    new_first,
+    new_second,
+    size,
+    scale,
+    decay,
+    first_weight,
+    second_decay,
+    second_weight,
+    root,
+    eps,
+    rate,
+    RESOLUTION: tl.constexpr,
+    SIZE: tl.constexpr,
+):
+    """Update up to `SIZE` elements by the formulas of `loops.adamw`; `RESOLUTION` is 0 for a float32 gradient."""
+    at = tl.program_id(0).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    inside = at < size
+    value = tl.load(gradient + at, mask=inside, other=0)
+    if RESOLUTION:
+        value = (value.to(tl.float64) * RESOLUTION).to(tl.float32)
+    value *= scale
+    mean = tl.load(first + at, mask=inside, other=0.0)
+    mean += (value - mean) * first_weight
+    square = tl.load(second + at, mask=inside, other=0.0) * second_decay + (value * value) * second_weight
+    deviation = tl.sqrt(square.to(tl.float64)).to(tl.float32)
+    change = _divide(mean * rate, _divide(deviation, tl.full((SIZE,), root, tl.float32)) + eps)
+    tl.store(new_weights + at, tl.load(weights + at, mask=inside, other=0.0) * decay - change, mask=inside)
+    tl.store(new_first + at, mean, mask=inside)
+    tl.store(new_second + at, square, mask=inside)
+
+
+def adamw(before: Tensors, after: Tensors, factors: Sequence[float]) -> None:
+    """Apply one AdamW update to contiguous tensors in one launch; the arguments are those of `in_torch.adamw`."""
+    size = before[0].numel()
+    unit = resolution(0) if before[-1].dtype is torch.int64 else 0.0
+    if size:
+        _adamw[(-(-size // SIZE),)](*before, *after, size, *map(float, factors), RESOLUTION=unit, SIZE=SIZE, **OPTIONS)

@@ -39,7 +39,11 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 from elaswave.base.kernels import in_triton
 rows = {"rows": "*i64", "owners": "*i32"}
+step = dict.fromkeys(in_triton._adamw.arg_names[:7], "*fp32") | {"size": "i32"}
+step |= dict.fromkeys(in_triton._adamw.arg_names[8:16], "fp32")
 for kernel, types, fixed in (
+    (in_triton._adamw, step, {"RESOLUTION": 0.0, "SIZE": 1024}),
+    (in_triton._adamw, step | {"gradient": "*i64"}, {"RESOLUTION": 2.0**-44, "SIZE": 1024}),
     (in_triton._add_fixed, {"largest": "*i32"}, {"KIND": tl.bfloat16, "SUM": tl.int32, "SIZE": 1024}),
     (
         in_triton._add_stacks,
@@ -54,11 +58,13 @@ for kernel, types, fixed in (
         {"WORD": tl.int16, "WIDENING": 16, "PER_WORD": 2, "BLOCK": 65536, "SIZE": 1024},
     ),
 ):
-    source = ASTSource(fn=kernel, signature={**rows, **types, **dict.fromkeys(fixed, "constexpr")}, constexprs=fixed)
+    types = {**rows, **types, **dict.fromkeys(fixed, "constexpr")}
+    source = ASTSource(fn=kernel, signature={name: types[name] for name in kernel.arg_names}, constexprs=fixed)
     for architecture in (75, 80, 90):  # T4, A100, H100
         made = triton.compile(source, target=GPUTarget("cuda", architecture, 32), options=in_triton.OPTIONS)
         assert f".target sm_{architecture}" in made.asm["ptx"]
         assert "fma" not in made.asm["ptx"]  # it would round once where the host rounds twice
+        assert not any(inexact in made.asm["ptx"] for inexact in (".approx", "div.full", ".ftz"))
         assert made.asm["cubin"]
 """
 AUTOTUNED = """
