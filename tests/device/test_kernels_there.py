@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import pretend
 import pytest
 import torch
 from torch import nn
@@ -12,6 +13,7 @@ from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.config import Numerics
 from elaswave.engines.sharded.memory.mapped_loading import _shard_on_device
 from elaswave.lab.bench.parts.accelerator_checks import learning
+from elaswave.state.numerics import norm
 from elaswave.state.numerics.digests import Digests, digest_of_all
 from elaswave.state.numerics.sums import Sums
 
@@ -43,6 +45,19 @@ def test_adamw_and_sums_of_squares():
     assert all(torch.equal(one, other.cpu()) for one, other in zip(after, there, strict=True))
     starts = torch.tensor([0, 256, 512, 600, 856, 857, 1113])
     assert (loops.square_sums(sums[:1200].to(DEVICE), starts) == loops.square_sums(sums[:1200], starts)).all()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.int64])
+def test_the_host_reads_five_numbers_for_a_norm(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(norm, "DEVICE_CHUNKS", 3)
+    ranges = (0, 2000), (2000, 2007), (4096, 4608)
+    shard = torch.randint(-(1 << 30), 1 << 30, (2519,), generator=torch.Generator().manual_seed(1)).to(dtype)
+    there = shard.to(DEVICE)
+    before = pretend.counts().bytes_out
+    with pretend.no_waits():
+        sums = norm.limb_sums(norm.square_sums(there, ranges), -3)
+    assert norm.limbs_of(sums.cpu()) == norm.limbs_of(norm.limb_sums(norm.square_sums(shard, ranges), -3))
+    assert pretend.counts().bytes_out - before == 5 * 8
 
 
 def test_digests():

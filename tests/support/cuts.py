@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from elaswave.base.ranges import Ranges
 from elaswave.config import ZeroLayout
-from elaswave.state.numerics.norm import limbs_of, square_sums
+from elaswave.state.numerics.norm import limb_sums, limbs_of, square_sums
 from elaswave.state.zero.interleaved_layout import Layout, cut
 
 MEMBERS_MAX = 6
@@ -37,4 +37,4 @@ def elements(ranges: Ranges) -> np.ndarray:
 
 
 def square_sum_limbs(shard: torch.Tensor, ranges: Ranges, exponent: int = 0) -> tuple[int, ...]:
-    return limbs_of(square_sums(shard, ranges), exponent)
+    return limbs_of(limb_sums(square_sums(shard, ranges), exponent))

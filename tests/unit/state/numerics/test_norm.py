@@ -1,6 +1,7 @@
 """The norm has the same bits for every cut into shards."""
 
 import math
+from fractions import Fraction
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 from support.cuts import square_sum_limbs
 
 from elaswave.errors import NumericsError
+from elaswave.state.numerics import norm
 from elaswave.state.numerics.norm import LIMB_BITS, LIMBS, clip_scale, norm_from_limbs
 from elaswave.state.zero.interleaved_layout import cut
 
@@ -55,8 +57,16 @@ def test_a_norm_of_any_size_is_right_in_its_scale(exponent):
 @pytest.mark.parametrize("scale", [1e-8, 1e-3, 1.0, 500.0, 1e9])
 def test_norm_is_right(scale):
     flat = gradient(scale)
-    norm = norm_from_limbs(limbs_of(flat, cut(LAYERS, 3, "interleaved")))
-    assert norm == pytest.approx(flat.double().norm().item(), rel=1e-9)
+    found = norm_from_limbs(limbs_of(flat, cut(LAYERS, 3, "interleaved")))
+    assert found == pytest.approx(flat.double().norm().item(), rel=1e-9)
+
+
+@pytest.mark.parametrize("scale", [1e-14, 1e-8, 1.0, 1e9])
+def test_limbs_are_the_exact_sum_of_the_chunks_in_their_last_unit(scale, monkeypatch):
+    monkeypatch.setattr(norm, "SUMMED_CHUNKS", 4)
+    squares = norm.square_sums(gradient(scale), ((0, TOTAL),))
+    exact = sum(math.floor(Fraction(square) * 2**96) for square in squares.tolist())
+    assert whole(norm.limbs_of(norm.limb_sums(squares))) == exact
 
 
 def test_empty_shard_weighs_nothing():
