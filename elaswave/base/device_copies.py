@@ -6,7 +6,7 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
@@ -221,17 +221,29 @@ def finish_reads(pending: Sequence[PendingRead], read: Read = fetch_all, *others
     return copies[len(pending) :]
 
 
+COPY_BYTES = 32 << 20  # under a millisecond on the bus
+
+
+def in_blocks(target: torch.Tensor, source: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Cut a large copy between flat tensors into (target, source) pairs.
+
+    The bus takes one copy at a time in each direction, so the small copies of a step would wait for all of a large one.
+    """
+    size = COPY_BYTES // source.itemsize
+    return zip(target.split(size), source.split(size), strict=True)
+
+
 class HostCopies:
     """Copies tensors to the host on a separate stream, so that the device can compute at the same time."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self.device = device
         self._stream = torch.Stream(device)
 
     def begin(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> torch.Event:
         """Begin to copy tensors to pinned memory, given as (memory, tensor); returns the event of completion."""
         self._stream.wait_stream(torch.accelerator.current_stream())
-        arrived = torch.Event(self._device)
+        arrived = torch.Event(self.device)
         with self._stream:
             for memory, tensor in pairs:
                 memory.copy_(tensor, non_blocking=True)

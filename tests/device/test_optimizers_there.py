@@ -5,15 +5,22 @@ from functools import partial
 import pretend
 import pytest
 import torch
+from support.fake_group import FakeNetwork
 from support.rules import decaying
 
 from elaswave.base.device import CPU
+from elaswave.base.device_copies import HostCopies
+from elaswave.base.ranges import count
+from elaswave.config import Numerics
 from elaswave.engines.pipeline.build import OPTIMIZERS
+from elaswave.engines.pipeline.execution.gradients import StageGradients
+from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, make_parameter_table
+from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.zero import stepper
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, make_shard
 from elaswave.state.zero.schema import MASTER
-from elaswave.state.zero.snapshots import ShardSnapshot
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
 from elaswave.state.zero.stepper import Update
 
 DEVICE = torch.device("pretend", 0)
@@ -62,9 +69,38 @@ def test_a_snapshot_passes_through_the_device_in_blocks_while_the_host_goes_on(n
         update = Update(version=version, rows=[torch.randn(owner.num_elements).to(DEVICE)], scale=0.7)
         owner.step(update)
         snapshot.expect(update, lambda _: None)[0].copy_(update.rows[0])
+        before = pretend.counts().bytes_in
         with pretend.no_waits():
             snapshot.apply_update()
+            assert pretend.counts().bytes_in - before <= 300 * 4 * (1 + len(rule.schema.kinds)) + 1000, "one block"
+            for _ in range(version * 2 - 1):  # the first time, some are left for the reader
+                snapshot.queue_blocks(1)
+        assert snapshot.versions == (version,)
         assert torch.equal(snapshot.state(version).raw, owner.state(version).raw)
+
+
+@pytest.mark.parametrize("room", [0, 400, SIZE])
+def test_an_update_arrives_in_the_spent_sums_and_only_the_next_gradient_waits_for_its_copy(room: int, monkeypatch):
+    """The device raises if a stream touches memory that another may still use."""
+    monkeypatch.setattr(stepper, "DEVICE_BLOCK", 300)
+    rule = decaying(AdamW, ((0, 300),), SIZE, lambda step: 1e-2)
+    gradient = torch.randn(count(RANGES))
+    make = lambda _: ShardSnapshot(RANGES, rule.schema.kinds, rule, DEVICE)  # noqa: E731
+    snapshots = Snapshots(FakeNetwork(["a", "b"]).groups[0], layout_epoch=1, holders=[[1], [0]], make_snapshot=make)
+    table = make_parameter_table([(ParameterUse("weight", (room,)),)], ["0"])
+    sums = StageGradients(Buckets(table, [(0,)]), partial(Accumulator, device=DEVICE, numerics=Numerics.FAST))
+    update = Update(version=1, rows=[gradient.to(DEVICE)])
+
+    def echo(sends, receives):
+        receives[0][1].copy_(sends[0][1])
+
+    with pretend.no_waits():
+        sums.take_back(snapshots.send_update_on_device(update, len(gradient), echo, sums.lend(), HostCopies(DEVICE)))
+        sums.begin()
+        sums.sums[0,].add(torch.ones(room, device=DEVICE))
+    assert sums.sums[0,].source.tolist() == [1] * room
+    snapshots.await_steps()
+    assert torch.equal(snapshots.copies[1].update.rows[0], gradient)
 
 
 def same(one: ShardedOptimizer, other: ShardedOptimizer) -> bool:

@@ -18,8 +18,8 @@ def test_no_wait_is_hidden_in_an_operation(contender: str):
     assert step(DEVICE, contender, small=True)["host_waits"] == 0
 
 
-@pytest.mark.parametrize(("contender", "most"), [(PLAIN, 0), (LOOP, 1), (LAYERS, 3)])
-def test_the_device_runs_out_of_work_at_votes_and_at_the_update_and_commit_of_layers_only(
+@pytest.mark.parametrize(("contender", "most"), [(PLAIN, 0), (LOOP, 1), (LAYERS, 2)])
+def test_the_device_runs_out_of_work_at_votes_and_at_the_commit_of_layers_only(
     contender: str, most: int, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(torch.get_device_module(DEVICE), "host_waits", lambda: pretend.counts().drains)

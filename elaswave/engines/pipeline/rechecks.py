@@ -186,6 +186,7 @@ class PipelineRechecks:
         The tasks are computed three more times, the last with a log of operations. `earlier_rounds` has each pipeline's
         digest from the rounds that showed the difference.
         """
+        self._engine.shards.snapshots.await_steps()  # or their operations would get into the log
         log = OperationLog()
         rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
         evidence = None

@@ -7,7 +7,7 @@ whose parameters are views of it.
 
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
+from elaswave.base.device_copies import in_blocks
 from elaswave.base.grouping import grouped
 from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, Ranges, count, intersect, join
@@ -74,12 +75,19 @@ class Stepper:
         self._blocks = [join(block) for (block,) in blocks([ranges], self._block_size)] or [()]
         self._runs_by_block = lru_cache(maxsize=1)(self._find_runs)
 
-    @torch.no_grad()
     def apply(self, slot: ShardSlot, update: Update, looks: tuple[Look, Look] | None = None) -> None:
         """Overwrite a state with its next version; `looks` see each block before and after its step.
 
         With a device, the state is complete when the present stream has done its work. An error leaves no version.
         """
+        for _ in self.apply_by_blocks(slot, update, looks):
+            pass
+
+    @torch.no_grad()
+    def apply_by_blocks(
+        self, slot: ShardSlot, update: Update, looks: tuple[Look, Look] | None = None
+    ) -> Iterator[None]:
+        """Do what `apply` does, and pause between two blocks; the state has no version until the last one."""
         assert slot.version == update.version - 1
         slot.version = None
         rule = self._rule
@@ -88,10 +96,12 @@ class Stepper:
         runs_by_cohort = [self._runs_by_block(cohorts[0].ranges), *(self._find_runs(c.ranges) for c in cohorts[1:])]
         stepped: dict[int, Scalars] = {}  # the new scalars of each cohort, which are the same in every block
         for number, ranges in enumerate(self._blocks):
+            if number:
+                yield
             place = slice(number * self._block_size, number * self._block_size + count(ranges))
             stored = {kind: tensor[place] for kind, tensor in slot.tensors.items()}
-            tensors = {kind: tensor.to(self._device, non_blocking=True) for kind, tensor in stored.items()}
-            gradient, *start = (row[place].to(self._device, non_blocking=True) for row in update.rows)
+            tensors = {kind: self._on_device(tensor) for kind, tensor in stored.items()}
+            gradient, *start = (self._on_device(row[place]) for row in update.rows)
             if looks:
                 looks[0](ranges, tensors)
             if start:
@@ -103,7 +113,8 @@ class Stepper:
                 looks[1](ranges, tensors)
             if slot.raw.is_cpu and self._device != CPU:
                 for kind, tensor in stored.items():
-                    tensor.copy_(tensors[kind], non_blocking=True)
+                    _queue_copy(tensor, tensors[kind])
+            del tensors, gradient, start  # the device's memory is free during the pause
         for index, cohort in enumerate(cohorts):
             lagging |= {weight: self._state_of(weight, stepped[index]) for weight in cohort.lagging}
         still_lagging = {
@@ -111,6 +122,12 @@ class Stepper:
         }
         slot.scalars = {**stepped[0], **lagging_scalars(still_lagging), **update.scalars}
         slot.version = update.version
+
+    def _on_device(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a flat tensor on the device that computes; the host doesn't wait for a copy."""
+        if tensor.device.type == self._device.type:
+            return tensor
+        return _queue_copy(torch.empty_like(tensor, device=self._device), tensor)
 
     def _cohorts(self, scalars: Scalars, skipped: Sequence[Range]) -> tuple[list[Cohort], dict[Range, Scalars]]:
         """Return the cohorts of a step, and the state before it of each weight that lags or is skipped.
@@ -148,6 +165,12 @@ class Stepper:
             [torch.tensor(runs_in_shard(block, spans), dtype=torch.int64).view(-1, 2) for spans in spans_by_group]
             for block in self._blocks
         ]
+
+
+def _queue_copy(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+    for target_block, source_block in in_blocks(target, source):
+        target_block.copy_(source_block, non_blocking=True)
+    return target
 
 
 def runs_in_shard(ranges: Sequence[Range], spans: Sequence[Range]) -> Ranges:

@@ -1,5 +1,9 @@
 """Snapshots follow their owners bit by bit in one version, and an interrupted transfer spoils nothing."""
 
+from concurrent.futures import Future, ThreadPoolExecutor
+from threading import current_thread
+from unittest.mock import Mock
+
 import pytest
 import torch
 from support.shard_holders import RULES, SIZE, UNITS, Members, flip, is_same
@@ -7,6 +11,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from elaswave.errors import PeerLost
 from elaswave.state.numerics.digests import combine, digest
+from elaswave.state.zero import snapshots
 from elaswave.state.zero.interleaved_layout import cut
 
 ALL_INEXACT = [(shard, holder) for shard in range(3) for holder in range(3) if shard != holder]
@@ -187,3 +192,28 @@ def test_the_only_worker_has_a_snapshot_of_itself_in_other_memory(rule: str, adj
     assert [(offer.shard, offer.version, offer.owner) for offer in shards.offers()] == [(0, 3, True), (0, 3, False)]
     flip(shards.optimizer.state())
     assert shards.snapshot_digest(0, 3) == shards.digests[3][0] != shards.digest(0, 3)
+
+
+def test_a_thread_digests_the_snapshots_for_a_scrub(monkeypatch: pytest.MonkeyPatch):
+    members = Members()
+    members.step(1)
+    holder = members.shards[0]
+    flip(holder.snapshots.copies[2].state(1))
+    threads = []
+    monkeypatch.setattr(snapshots, "digest", lambda *given: threads.append(current_thread()) or digest(*given))
+    with ThreadPoolExecutor(1) as thread:
+        for copy in 2 * [*holder.snapshots.copies.values()]:
+            copy.begin_digest(1, thread)
+    assert holder.damaged_snapshots(1) == [2]
+    assert len(threads) == 2
+    assert current_thread() not in threads
+
+
+def test_a_scrub_does_not_wait_for_a_thread_that_has_other_work():
+    members = Members()
+    members.step(1)
+    holder = members.shards[0]
+    flip(holder.snapshots.copies[1].state(1))
+    for copy in holder.snapshots.copies.values():
+        copy.begin_digest(1, Mock(submit=lambda *_: Future()))
+    assert holder.damaged_snapshots(1) == [1]
