@@ -359,6 +359,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
                 *(tensor.clone() for tensor in sums),
             ]
             results += [implementation.add_fixed(inputs, [*sums[:-1], None], sums, scales), *sums]
+            results += [implementation.add_fixed(inputs[1:2], sums[1:2], sums[1:2], scales[1:2])]
             matrix = values[-3 * 1500 :].view(3, -1)
             fixed = torch.zeros(3, 1400, dtype=dtype, device=device)
             columns = [matrix[:, 7:1307], matrix[:, :5]]

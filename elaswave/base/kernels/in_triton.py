@@ -20,6 +20,7 @@ import triton.language as tl
 from elaswave.base.kernels.in_torch import LANES, Before, Tensors, Weighing, magic, resolution
 
 SIZE = 1024  # elements per program
+ROW_MAX = 9  # integers in the longest row of a table
 OPTIONS: dict[str, Any] = {"enable_fp_fusion": False}  # round every operation, as on the host
 KINDS = {getattr(torch, name): getattr(tl, name) for name in ("float16", "bfloat16", "float32", "float64")}
 WORDS = {1: tl.int8, 2: tl.int16, 4: tl.int32, 8: tl.int64}  # integer types by size in bytes
@@ -46,11 +47,37 @@ def _run(kernel: Any, rows: Rows, counts: Sequence[int], *others: Any, **sizes: 
     """
     device = others[0].device
     if sum(counts):
-        table = torch.from_numpy(np.asarray(rows, np.int64))
-        table = table if device.type == "cpu" else table.pin_memory()
-        kernel[(sum(counts),)](
-            table.to(device, non_blocking=True), _owners(tuple(counts), device), *others, **sizes, SIZE=SIZE, **OPTIONS
-        )
+        table = _table_on(device, np.asarray(rows, np.int64))
+        kernel[(sum(counts),)](table, _owners(tuple(counts), device), *others, **sizes, SIZE=SIZE, **OPTIONS)
+
+
+def _table_on(device: torch.device, rows: np.ndarray) -> torch.Tensor:
+    """Put a table on the device. A single row goes as a kernel's arguments, as a copy may have to wait for the bus."""
+    if len(rows) > 1:
+        table = torch.from_numpy(rows)
+        return table if device.type == "cpu" else table.pin_memory().to(device, non_blocking=True)
+    table = torch.empty(ROW_MAX, dtype=torch.int64, device=device)
+    _write_row[(1,)](table, *rows[0].tolist(), *[0] * (ROW_MAX - len(rows[0])))
+    return table
+
+
+@triton.jit(do_not_specialize=[*"abcdefghi"])
+def _write_row(
+    row,
+    a: tl.int64,
+    b: tl.int64,
+    c: tl.int64,
+    d: tl.int64,
+    e: tl.int64,
+    f: tl.int64,
+    g: tl.int64,
+    h: tl.int64,
+    i: tl.int64,
+):
+    """Store the `ROW_MAX` integers of a table's only row."""
+    values = a, b, c, d, e, f, g, h, i
+    for column in tl.static_range(len(values)):
+        tl.store(row + column, values[column])
 
 
 def _address_and_size(before: torch.Tensor | None) -> tuple[int, int]:
@@ -312,7 +339,7 @@ def _adamw(
     at = tl.program_id(0).to(tl.int64) * SIZE + tl.arange(0, SIZE)
     inside = at < size
     value = tl.load(gradient + at, mask=inside, other=0)
-    if RESOLUTION:
+    if RESOLUTION > 0:
         value = (value.to(tl.float64) * RESOLUTION).to(tl.float32)
     value *= scale
     mean = tl.load(first + at, mask=inside, other=0.0)

@@ -42,6 +42,7 @@ rows = {"rows": "*i64", "owners": "*i32"}
 step = dict.fromkeys(in_triton._adamw.arg_names[:7], "*fp32") | {"size": "i32"}
 step |= dict.fromkeys(in_triton._adamw.arg_names[8:16], "fp32")
 for kernel, types, fixed in (
+    (in_triton._write_row, {"row": "*i64"} | dict.fromkeys("abcdefghi", "i64"), {}),
     (in_triton._adamw, step, {"RESOLUTION": 0.0, "SIZE": 1024}),
     (in_triton._adamw, step | {"gradient": "*i64"}, {"RESOLUTION": 2.0**-44, "SIZE": 1024}),
     (in_triton._add_fixed, {"largest": "*i32"}, {"KIND": tl.bfloat16, "SUM": tl.int32, "SIZE": 1024}),
