@@ -2,7 +2,7 @@
 
 Blocks keep an optimizer's temporary tensors small, and on a CPU all its passes and the digests find their elements in
 the cache. A snapshot in host memory passes through its holder's device in blocks. Each block gets a new optimizer,
-whose parameters are views of it.
+whose parameters are views of it, unless the optimizer has a `step_shard`.
 """
 
 import sys
@@ -207,21 +207,15 @@ def step_block(
     options: Options,
     cohort: Cohort,
 ) -> Scalars:
-    """Step a cohort's `runs` of one block with a new optimizer, and return the scalars after the step."""
-    # One dummy element for each group keeps the group's scalars, even if the block has no part of the group.
-    sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in runs]
-    views: dict[nn.Parameter, Tensors] = {sentinel: {} for sentinel in sentinels}
-    groups = [[sentinel] for sentinel in sentinels]
-    if not rule.steps_shards:
-        gradient = as_float(gradient) * scale
-        for sentinel, group, runs_of_group in zip(sentinels, groups, runs, strict=True):
-            sentinel.grad = torch.zeros(1, dtype=torch.float32)
-            for first, last in runs_of_group.tolist():
-                parameter = nn.Parameter(tensors[MASTER][first:last])
-                parameter.grad = gradient[first:last]
-                views[parameter] = {kind: tensor[first:last] for kind, tensor in tensors.items()}
-                group.insert(-1, parameter)
-    optimizer: Any = rule.make_optimizer(groups)
+    """Step a cohort's `runs` of one block, and return the scalars after the step."""
+    if rule.steps_shards:
+        optimizer: Any = rule.shard_optimizer
+        optimizer.state.clear()
+        views: dict[nn.Parameter, Tensors] = {
+            sentinel: {} for group in optimizer.param_groups for sentinel in group["params"]
+        }
+    else:
+        optimizer, views = _optimizer_of_block(rule, tensors, as_float(gradient) * scale, runs)
     _bind(optimizer, rule, views, cohort.scalars)
     for group, group_options in zip(optimizer.param_groups, options, strict=True):
         group.update(group_options)
@@ -233,8 +227,29 @@ def step_block(
     return _read_scalars(optimizer, rule, views)
 
 
+def _optimizer_of_block(
+    rule: UpdateRule, tensors: Tensors, gradient: torch.Tensor, runs: Runs
+) -> tuple[torch.optim.Optimizer, dict[nn.Parameter, Tensors]]:
+    """Make an optimizer whose parameters are the `runs` of a block, and return it with their views of the state."""
+    views: dict[nn.Parameter, Tensors] = {}
+    groups = list[list[nn.Parameter]]()
+    for runs_of_group in runs:
+        groups.append([])
+        for first, last in runs_of_group.tolist():
+            parameter = nn.Parameter(tensors[MASTER][first:last])
+            parameter.grad = gradient[first:last]
+            views[parameter] = {kind: tensor[first:last] for kind, tensor in tensors.items()}
+            groups[-1].append(parameter)
+        # One dummy element for each group keeps the group's scalars, even if the block has no part of the group.
+        sentinel = nn.Parameter(torch.zeros(1, dtype=torch.float32))
+        sentinel.grad = torch.zeros(1, dtype=torch.float32)
+        views[sentinel] = {}
+        groups[-1].append(sentinel)
+    return rule.make_optimizer(groups), views
+
+
 def _bind(optimizer: torch.optim.Optimizer, rule: UpdateRule, views: Views, scalars: Scalars) -> None:
-    """Give a new optimizer its state: the `views`, and the `scalars`, such as step counts."""
+    """Give an empty optimizer its state: the `views`, and the `scalars`, such as step counts."""
     schema = rule.schema
     for index, group in enumerate(optimizer.param_groups):  # some scalars are only kept with certain options
         names = {name: f"{index}.group.{name}" for name in schema.group_scalars}
