@@ -34,9 +34,9 @@ from elaswave.engines.pipeline.execution.messages import (
     pack,
 )
 from elaswave.engines.pipeline.planner.plan import Task
-from elaswave.launch.telling import tell_error
 from elaswave.run.event_fields import HeldOut
 from elaswave.run.events import StepPart
+from elaswave.run.telling import tell_warning
 
 
 def is_due(config: Config, step: int) -> bool:
@@ -120,7 +120,7 @@ class Evaluation:
         member = self._member
         if sums is None:
             message = f"{name} was not evaluated after step {member.step}, as a worker had to leave"
-            tell_error(member.recorder, message, is_warning=True)
+            tell_warning(member.recorder, message)
             return
         loss = sums.loss / sums.weight if sums.weight and math.isfinite(sums.loss) else None
         is_language_model = member.config.model.name in ("gpt", "transformers")

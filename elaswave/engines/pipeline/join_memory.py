@@ -39,8 +39,8 @@ from elaswave.engines.pipeline.planner.memory import (
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.errors import DeadlineExceeded, RefusedError
 from elaswave.launch.agent.standby_room import room_in
-from elaswave.launch.telling import tell_error
 from elaswave.launch.worker.node_client import NodeClient
+from elaswave.run.telling import tell_warning
 
 if TYPE_CHECKING:
     from elaswave.engines.pipeline.engine import PipelineEngine
@@ -70,7 +70,7 @@ def await_room(engine: "PipelineEngine", client: NodeClient) -> None:
         if not is_told and client.wait_for_local_rank()[0] == preview.open_ranks[0]:
             is_told = True
             message += f". This node keeps trying for {patience_s:g} s"
-            tell_error(engine.member.recorder, message, is_warning=True)
+            tell_warning(engine.member.recorder, message)
         with suppress(DeadlineExceeded):  # no view comes, but the end of the job may
             client.wait_view(view.epoch, Deadline(CHECK_S))
 

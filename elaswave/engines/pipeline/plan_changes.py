@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from elaswave.base.ranges import ranges_of
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.planner.plan import EMPTY_PLAN, Plan
-from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Replanned
+from elaswave.run.events import Severity
+from elaswave.run.telling import tell
 from elaswave.run.work_assignment import WorkAssignment, new_plan_line
 
 REPEAT_STEPS = 1000
@@ -26,7 +27,9 @@ class PlanAnnouncer:
             self._announce(member, step, plan)
         elif self._has_changed_in_view and step % REPEAT_STEPS == 0 and member.index == 0:
             # `elaswave top` reads only a long run's end and its changes of members, and would miss this plan.
-            member.recorder.emit(Replanned, step=step, epoch=plan.epoch, shares=shares_of(plan, self._ranks))
+            member.recorder.emit(
+                Replanned, step=step, epoch=plan.epoch, shares=shares_of(plan, self._ranks), severity=None
+            )
 
     def _announce(self, member: Member, step: int, plan: Plan) -> None:
         """Remember a new plan, and tell the user and the run's events if the workers' shares have changed.
@@ -46,8 +49,15 @@ class PlanAnnouncer:
         after = shares_of(plan, self._ranks)
         if after != before:
             message = new_plan_line(step, before, after)
-            member.recorder.emit(Replanned, step=step, epoch=plan.epoch, shares=after, message=message)
-            tell_user(message)
+            tell(
+                member.recorder,
+                Replanned,
+                step=step,
+                epoch=plan.epoch,
+                shares=after,
+                message=message,
+                severity=Severity.INFO,
+            )
 
 
 def shares_of(plan: Plan, ranks: Sequence[int]) -> list[WorkAssignment]:

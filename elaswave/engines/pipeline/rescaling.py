@@ -11,8 +11,8 @@ from elaswave.base.tensor_blocks import Scalars
 from elaswave.config import Config, Numerics
 from elaswave.core.collective_backend import gather_rows
 from elaswave.engines.pipeline.vote import Vote
-from elaswave.launch.telling import tell_error
 from elaswave.run import event_fields
+from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import scales
 from elaswave.state.zero.schema import FRESH
 
@@ -39,7 +39,7 @@ def adopt_scales(engine: "PipelineEngine", scalars: Scalars) -> scales.Scales:
         engine.stage.gradients.set_numerics(Numerics.COMPACT if restored.is_compact else Numerics.EXACT)
         warning = scales.coarse_sums_warning(member.config.micro_batches) if restored.is_compact else STAYS_EXACT
         if warning and member.index == 0 and not member.has_committed_step:
-            tell_error(member.recorder, warning, is_warning=True)
+            tell_warning(member.recorder, warning)
     return restored
 
 

@@ -34,7 +34,7 @@ class Joiner:
         empty = MemoryPool(limit_bytes=LIMIT_GIB * GIB, free_bytes=0, is_machine=is_machine)
         pools = (replace(empty, free_bytes=int((gib + RESERVE_SHARE * LIMIT_GIB) * GIB)) for gib in free_gib)
         monkeypatch.setattr(host_memory.MemoryGauge, "pools", lambda _: [next(pools)])
-        monkeypatch.setattr(join_memory, "tell_error", lambda _, message, **__: self.lines.append(message))
+        monkeypatch.setattr(join_memory, "tell_warning", lambda _, message: self.lines.append(message))
         settings = {"parallelism": {"stages": 2}, "snapshot": {"copies": 1}}
         config = from_mapping(settings | {"elasticity": {"wait_for_workers_s": wait_s}})
         self.engine = SimpleNamespace(
