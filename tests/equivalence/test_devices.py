@@ -103,6 +103,7 @@ def test_activations_stay_on_the_devices_and_no_broken_transfer_counts(
     assert {run["workers"] for run in carried} == {3, 4}
     assert any(run["is_recheck"] for run in carried)
     assert max(run["bytes"] for run in carried) < ACTIVATION_BYTES, "tokens, losses and digests"
+    assert any(run["snapshot_bytes"] for run in carried), "holders step between the passes"
     assert min(run["bytes"] for run in runs if run["step"] == 1) >= 2 * ACTIVATION_BYTES
 
 

@@ -23,10 +23,13 @@ from support.gloo_for_nccl import Nccl
 
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.engines.pipeline.execution.executor import Executor
+from elaswave.state.zero.snapshots import Snapshots
 
 CALM_BATCHES = 3  # with sends and receives: that of connecting, and the updates of two steps
 CALM_TRANSFERS = 9  # after those, so that some gradients have been summed
 _of_stand_in = Counter[str]()
+_of_snapshots = Counter[str]()
+_progress = Snapshots.progress
 _run, _shift, _end_coalescing = Executor.run, TorchGroup.shift, Nccl._end_coalescing
 
 
@@ -50,8 +53,15 @@ def _uncounted_shift(self: TorchGroup, *messages: Any) -> None:
         _of_stand_in.update(_copied() - before)
 
 
+def _counted_progress(self: Snapshots) -> None:
+    before = _copied()
+    _progress(self)
+    _of_snapshots.update(_copied() - before)
+
+
 def _counted_run(self: Executor, operations: Any) -> None:
     before = _copied()
+    _of_snapshots.clear()
     _run(self, operations)
     if (folder := _folder()) is not None:
         line = {
@@ -59,7 +69,8 @@ def _counted_run(self: Executor, operations: Any) -> None:
             "workers": self._group.size,
             "has_peers": any(op.previous_member is not None or op.next_member is not None for op in operations),
             "is_recheck": self._mark_part.__name__ == "_unrecorded_part",
-            "bytes": (_copied() - before).total(),
+            "bytes": (_copied() - before).total() - _of_snapshots.total(),
+            "snapshot_bytes": _of_snapshots.total(),
         }
         with (folder / "copies.jsonl").open("a") as file:
             file.write(json.dumps(line) + "\n")
@@ -90,4 +101,5 @@ def _ranks_in(tensors_by_rank: list[list[Any]]) -> list[int]:
     return [rank for rank, tensors in enumerate(tensors_by_rank) if tensors]
 
 
+Snapshots.progress = _counted_progress
 Executor.run, TorchGroup.shift, Nccl._end_coalescing = _counted_run, _uncounted_shift, _disturbed_batch
