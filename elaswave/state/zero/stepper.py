@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import nn
@@ -209,7 +209,7 @@ def step_block(
 ) -> Scalars:
     """Step a cohort's `runs` of one block, and return the scalars after the step."""
     if rule.steps_shards:
-        optimizer: Any = rule.shard_optimizer
+        optimizer = rule.shard_optimizer
         optimizer.state.clear()
         views: dict[nn.Parameter, Tensors] = {
             sentinel: {} for group in optimizer.param_groups for sentinel in group["params"]
@@ -220,7 +220,7 @@ def step_block(
     for group, group_options in zip(optimizer.param_groups, options, strict=True):
         group.update(group_options)
     if rule.steps_shards:
-        optimizer.step_shard((tensors[MASTER], tensors, gradient), runs, scale)
+        cast(Any, optimizer).step_shard((tensors[MASTER], tensors, gradient), runs, scale)
     else:
         optimizer.step()
         _copy_back_replaced(optimizer, views)
