@@ -12,7 +12,8 @@ and the training other bits. Here every draw has a *key*, a hash of its position
 A *site* is one of the places in a layer that draw, such as its second dropout. With `Streams`, which our own layers
 use, a draw depends only on (seed, step, sample, layer, site), the element, and how often the site has drawn in this
 call of the layer. Counter-based generators (Philox; Salmon et al., https://doi.org/10.1145/2063384.2063405) make that
-cheap, and have no state to store, move or replay when the layout changes. Only their CPU path has been run.
+cheap, and have no state to store, move or replay when the layout changes. A device draws its masks itself, with
+the same bits; see `philox`.
 
 Other code draws from the generators of torch, Python and numpy. `seed` gives them a key before that code runs, and
 `restoring` gives them their states back afterwards.
@@ -30,8 +31,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device
 from elaswave.base.splitmix import mix
 from elaswave.errors import ConfigError
+from elaswave.state import philox
 
 GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _GLOBAL_NUMPY = vars(np.random.mtrand)["_rand"]
@@ -45,6 +49,7 @@ class Streams:
     """Random numbers for the current samples of a `step`, which counts from 1.
 
     Attributes:
+        device: where masks are drawn.
         on_reuse: None, unless an earlier release began the training. Then a site's further draws in one call of a layer
             repeat its first, as they did from the start, and each of them calls this function. So does a draw in
             a layer's own recomputation, which that release may have got wrong.
@@ -54,6 +59,7 @@ class Streams:
         """Set up counter-based random numbers (Philox) that depend on the sample, not on its worker."""
         self._seed = seed
         self.step = 0
+        self.device = CPU
         self.on_reuse: Callable[[], object] | None = None
         self._samples: tuple[int, ...] = ()
         self._num_draws: dict[tuple[int, int], int] | None = None  # by layer and site; None outside of `call_layer`
@@ -81,11 +87,14 @@ class Streams:
         `site` tells apart the places in one layer that draw.
         """
         size = self._row_size(shape)
-        out = np.empty((shape[0], size), np.bool_)
         threshold = round(keep * _SCALE)
-        draw = self._count_draw(layer, site)
-        for row, sample in zip(out, self._samples, strict=True):
-            self._start_stream(key_of(self._seed, self.step, sample, *draw))
+        keys = self._keys(layer, site)
+        if self.device != CPU:
+            on_device = copy_to_device(torch.tensor([*map(philox.signed, keys)], device=CPU), self.device)
+            return philox.masks(on_device, size, threshold).view(shape)
+        out = np.empty((shape[0], size), np.bool_)
+        for row, key in zip(out, keys, strict=True):
+            self._start_stream(key)
             words = self._philox.random_raw(-(-size // 4))  # each 64-bit word gives four 16-bit values
             np.less(words.view(np.uint16)[:size], threshold, out=row)
         return torch.from_numpy(out).view(shape)
@@ -96,11 +105,15 @@ class Streams:
         `site` tells apart the places in one layer that draw.
         """
         out = np.empty((shape[0], self._row_size(shape)), np.float32)
-        draw = self._count_draw(layer, site)
-        for row, sample in zip(out, self._samples, strict=True):
-            self._start_stream(key_of(self._seed, self.step, sample, *draw))
+        for row, key in zip(out, self._keys(layer, site), strict=True):
+            self._start_stream(key)
             self._generator.standard_normal(dtype=np.float32, out=row)
         return torch.from_numpy(out).view(shape)
+
+    def _keys(self, layer: int, site: int) -> list[int]:
+        """Count a draw, and return its key for each sample."""
+        draw = self._count_draw(layer, site)
+        return [key_of(self._seed, self.step, sample, *draw) for sample in self._samples]
 
     def _count_draw(self, layer: int, site: int) -> tuple[int, ...]:
         """Count a draw, and return its part of the key: layer and site, and from the site's second draw on its number.
