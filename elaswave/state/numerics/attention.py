@@ -6,10 +6,9 @@ registered that gives them only the kinds of calls with which they have passed a
 On Hopper, a new run takes FlashAttention 3, or else 4; on Blackwell it takes 4. The trial has the call's type, head
 size, grouping and causality. The kernel must agree with torch's, and give the same bits eight times. Otherwise, and for
 calls with dropout or a mask, torch's own kernel computes. A resumed run keeps the kernel with which it began; if that
-is gone, the job logs that the last digits will differ. An implementation that the script activates itself stays, and a
-pipeline keeps torch's kernel.
+is gone, the job logs that the last digits will differ. An implementation that the script activates itself stays.
 
-If determinism costs 2 % of a step or more, the job and `elaswave doctor` log that share.
+If determinism costs 2 % of a step or more, a loop and `elaswave doctor` log that share.
 """
 
 import math
@@ -22,6 +21,7 @@ from typing import Any
 import torch
 from torch.nn import attention as registry
 
+from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed
 from elaswave.state.numerics.exemptions import exemptions
@@ -47,6 +47,11 @@ INNER = "aten::_flash_attention_"  # begins the operations that torch's own kern
 TRIAL_SHAPE = (2, 8, 1024)  # batch, heads and length: each sum has parts from many blocks, which race if they can
 TRIAL_ROUNDS = 8
 TRIAL_TOLERANCE = 0.02  # of a result's norm; bfloat16 has 8 bits
+OTHER_ATTENTION = (
+    "the run has computed its attention with {name}, which {problem}. This worker takes torch's own, so the last "
+    "digits differ from here on; to keep them, install {package} as it was"
+)
+UNUSABLE_ATTENTION = "{package} {problem}, so the run takes torch's slower deterministic attention"
 
 
 def _implementations_for(device: torch.device) -> list[str]:
@@ -87,6 +92,24 @@ def is_chosen_by_script() -> bool:
 
 def _active_name() -> str | None:
     return registry.current_flash_attention_impl() if hasattr(registry, "current_flash_attention_impl") else None
+
+
+def choose(device: torch.device, stored: str | None, *, warns: bool) -> str:
+    """Activate a run's implementation, and return its name; empty for torch's own kernel, or the script's.
+
+    Args:
+        stored: the name with which the run has begun; None for a new run.
+        warns: whether this worker logs that it can't have that implementation.
+    """
+    if is_chosen_by_script():
+        return ""
+    deactivate()
+    name = installed_for(device) if stored is None else stored
+    problem = name and activate(name, device)
+    if problem and warns:
+        text = UNUSABLE_ATTENTION if stored is None else OTHER_ATTENTION
+        worker_log.warning(text.format(name=name, problem=problem, package=PACKAGES.get(name, name)))
+    return "" if problem else name
 
 
 def activate(name: str, device: torch.device) -> str:

@@ -19,11 +19,6 @@ from elaswave.state.numerics.threads import is_strictness_ours
 
 ATTENTION = "attention"  # key in the states and positions of a run that has another one than torch's own
 COUNTED_STEP = 6  # of this process: the compiler is done by then, and step 4 has computed a batch twice
-OTHER_ATTENTION = (
-    "the run has computed its attention with {name}, which {problem}. This worker takes torch's own, so the last "
-    "digits differ from here on; to keep them, install {package} as it was"
-)
-UNUSABLE_ATTENTION = "{package} {problem}, so the run takes torch's slower deterministic attention"
 EXEMPTED = (
     "{name} has no deterministic kernel, and runs as under torchrun. The job stays elastic, but its results are not "
     "bitwise reproducible: a failure, or another run, may change the last digits"
@@ -85,10 +80,8 @@ class Kernels:
         """
         if has_loaded_scales:
             self._adopt(self._loaded_attention)
-            return
-        name = attention.installed_for(self._member.device)
-        if (problem := self._activate(name)) and self._workers.is_first:
-            worker_log.warning(UNUSABLE_ATTENTION.format(package=attention.PACKAGES[name], problem=problem))
+        else:
+            self._activate(None, warns=self._workers.is_first)
 
     def marks(self) -> dict[str, str]:
         """Return the entry for a state or a position that names the run's attention, unless that is torch's own.
@@ -102,19 +95,13 @@ class Kernels:
 
     def _adopt(self, name: str) -> None:
         """Switch to the attention that a saved run has used, and warn if this worker can't have it."""
-        if (problem := self._activate(name)) and (self._workers.is_first or not self._status.is_initial_worker):
-            package = attention.PACKAGES.get(name, name)
-            worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
+        if name != self.attention:
+            self._activate(name, warns=self._workers.is_first or not self._status.is_initial_worker)
 
-    def _activate(self, name: str) -> str:
-        """Switch to an attention implementation, and return why the run can't have it; empty if there is no problem."""
-        if name == self.attention or attention.is_chosen_by_script() or not self._member.is_exact:
-            return ""
-        self._stop_counting()
-        attention.deactivate()
-        problem = name and attention.activate(name, self._member.device)
-        self.attention = "" if problem else name
-        return problem
+    def _activate(self, stored: str | None, *, warns: bool) -> None:
+        if self._member.is_exact:
+            self._stop_counting()
+            self.attention = attention.choose(self._member.device, stored, warns=warns)
 
     # -- its overhead ----------------------------------------------------------------------------------------------
 
