@@ -286,6 +286,9 @@ class Training(Section):
     new run; a resumed run follows its checkpoint, which means `keep` if that predates this setting."""
     activation_checkpointing: bool = False
     """Keep only the inputs of layers, and recompute other activations in the backward pass."""
+    compile: Annotated[bool, Field(repr=False)] = False  # see `Data.encoding`
+    """Run the layers of a pipeline [compiled](pipeline.md#compilation), which changes the last digits and the
+    dropout masks."""
     threads: PositiveInt = 1
     """Torch threads per worker; fixed, because their number changes the results."""
 

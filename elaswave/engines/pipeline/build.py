@@ -40,12 +40,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from elaswave.base import device
 from elaswave.base.log import log
 from elaswave.base.plugins import Registry, import_named
-from elaswave.config import Config, Decay, Optimizer, Precision, Rates, Training
+from elaswave.config import Config, Decay, Numerics, Optimizer, Precision, Rates, Training
 from elaswave.engines.pipeline.data.dataset import Dataset, order_of, task_span_of
 from elaswave.engines.pipeline.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.pipeline.data.torch_dataset import SeededLoading, SeedSample
+from elaswave.engines.pipeline.execution.compilation import check_compiler
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.loss import LossSum, count_elements
 from elaswave.engines.pipeline.execution.parameter_table import Parameter
@@ -53,6 +55,8 @@ from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.models.corrections import resumed_manifest
 from elaswave.engines.pipeline.models.transformer import set_streams
 from elaswave.errors import ConfigError
+from elaswave.launch.worker.arrival import is_late, starts_as_main
+from elaswave.state.numerics import attention
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.norm import rate_at
 from elaswave.state.rng_resharding import Streams
@@ -164,6 +168,8 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
     The stage reads from `dataset`, and its random streams are keyed by sample.
     """
     train = config.training
+    if train.compile:
+        check_compiler(device.choose(train.device, 0))
     streams = Streams(train.seed)
     source = MicroBatches(train, dataset)
     source.batch(source.ids(1, 0))  # load the first micro-batch now, so that bad data is refused early
@@ -176,12 +182,23 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
         dtype=DTYPES[train.precision],
         targets_per_step=train.train_batch_size * source.targets_per_sample,
         checkpointing=train.activation_checkpointing,
+        compiles=train.compile,
     )
+    stage.choose_attention = partial(_choose_attention, config)
     stage.may_be_cut = config.parallelism.stages > 1
     stage.loss.samples_per_step = train.train_batch_size
     stage.loss.micro_batches_per_step = config.micro_batches
     stage.loss.load_batch = source.batch
     return stage
+
+
+def _choose_attention(config: Config, on_device: torch.device) -> str:
+    """Activate the deterministic attention with which the training began, or the fastest one; return its name."""
+    if config.training.numerics is Numerics.FAST:
+        return ""
+    manifest = resumed_manifest(config)
+    stored = None if manifest is None else manifest.attention
+    return attention.choose(on_device, stored, warns=starts_as_main() or is_late())
 
 
 def check_squares(config: Config) -> None:

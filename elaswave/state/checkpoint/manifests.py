@@ -43,6 +43,7 @@ class Manifest:
         attempt: the name of the one save that all the checkpoint's files come from.
         counts_draws: a pipeline's dropout draws anew at each call in a layer; false if an earlier release began it.
         release: the release that wrote a pipeline's checkpoint; empty for 0.5.0 and earlier ones.
+        attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
     """
 
     step: int
@@ -60,6 +61,7 @@ class Manifest:
     attempt: str = ""
     counts_draws: bool = False
     release: str = ""
+    attention: str = ""
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
@@ -18,6 +18,7 @@ from elaswave.base.device_copies import HostCopies, copy_to_device, pinned
 from elaswave.base.ranges import Range, within
 from elaswave.engines.pipeline.execution import boundary, buffers, modules
 from elaswave.engines.pipeline.execution.boundary import Activations, Between, Opaque, Strides
+from elaswave.engines.pipeline.execution.compilation import LayerCompiler
 from elaswave.engines.pipeline.execution.embeddings import protect_layer
 from elaswave.engines.pipeline.execution.experts import Loads, counting_loads
 from elaswave.engines.pipeline.execution.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
@@ -32,7 +33,9 @@ from elaswave.engines.pipeline.execution.script_parameters import ScriptParamete
 from elaswave.engines.pipeline.execution.tied_weights import TiedGradients
 from elaswave.engines.pipeline.execution.trial_pass import TrialLayer, TrialPass
 from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights, move_to_device
+from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.errors import ConfigError
+from elaswave.state.numerics import attention
 from elaswave.state.numerics.flat_sums import Accumulator
 
 if TYPE_CHECKING:
@@ -65,6 +68,8 @@ class Stage:
     Attributes:
         may_be_cut: whether the job has several stages, so that a failure may put a cut between any two layers.
         trial_step: the step in which each segment gets a `TrialPass`; 0 for none.
+        choose_attention: activates the run's attention on a device, and returns the name that `attention` keeps.
+        on_compile: called when a layer begins to compile, which may take minutes.
     """
 
     def __init__(
@@ -78,6 +83,7 @@ class Stage:
         dtype: torch.dtype,
         targets_per_step: int,
         checkpointing: bool = False,
+        compiles: bool = False,
     ) -> None:
         """Make a stage that holds no layers until `hold` is called.
 
@@ -88,6 +94,7 @@ class Stage:
             dtype: the dtype to compute in.
             targets_per_step: the assumed number of targets in a global batch; losses and gradients are divided by it.
             checkpointing: recompute activations in the backward pass.
+            compiles: train with compiled layers.
         """
         self.layers = layers
         self._source = source
@@ -98,6 +105,10 @@ class Stage:
         self.may_be_cut = True
         self.trial_step = 0
         self.device = CPU
+        self.choose_attention: Callable[[torch.device], str] = lambda device: ""
+        self.attention = ""
+        self.on_compile: Callable[[], None] = lambda: None
+        self._compiler = LayerCompiler(layers.num_layers, self._note_compilation) if compiles else None
         self.loss = Loss(layers.loss_sum, targets_per_step)
         self.sums_squares: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
         self._square_scale = 1.0
@@ -132,6 +143,8 @@ class Stage:
         if device == CPU:
             return
         self.device = device
+        self.streams.device = device
+        self.attention = self.choose_attention(device)
         self._device_weights = DeviceWeights()
         self.host_copies = HostCopies(device)
         self.message_stream = torch.Stream(device)
@@ -141,6 +154,15 @@ class Stage:
         self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device), aligns=False)
         self.weights.device_parts = self._device_weights.parts
         self.gradients = StageGradients(self.weights.buckets, partial(self._make_accumulator, device=device))
+
+    def close(self) -> None:
+        """Give torch its own attention back."""
+        if self.attention:
+            attention.deactivate()
+
+    def _note_compilation(self) -> None:
+        self.timer.begin(is_whole_step=False)  # this step's times would make a straggler of the worker
+        self.on_compile()
 
     # -- what is held ------------------------------------------------------------------------------------------
 
@@ -168,12 +190,15 @@ class Stage:
     def _add_layer(self, number: int) -> None:
         """Build a layer that this worker holds from now on, and prepare it for training; its weights come later."""
         module = self.layers.build_for_computation(number, self._dtype)
-        modules.split_linears(module)
+        if self._compiler is None or not self._compiler.compile(self.layers.names[number], module):
+            modules.split_linears(module)
         self._set_streams(module)
         self._host_parameters[number] = self._indexed_parameters(number, module)
         self._parameters[number] = self._host_parameters[number]
         if self._device_weights is not None:
             move_to_device(module, self.device)
+            if isinstance(module, ModuleLayer):
+                module.move_surroundings(self.device)
             self._parameters[number] = self._indexed_parameters(number, module)
         if self.layers.norm_limits:
             protect_layer(module, partial(self._note_renormalized, dict(self._parameters[number])))
@@ -335,6 +360,8 @@ class Stage:
         """Return the input of the layer `start`, from a parcel or the model's inputs, and the leaves of its graph."""
         if start:
             return boundary.from_parcel(given._replace(tensors=copy_to_device(given.tensors, self.device)))
+        if self.device != CPU and isinstance(first := self._modules[0], ModuleLayer):
+            given = first.annotated(given)
         return boundary.cross(cast(copy_to_device(given, self.device), self._dtype), "", may_be_cut=False), ()
 
     def _compute(self, position: StepAndSamples, start: int, stop: int, x: Between) -> Between:
@@ -410,10 +437,11 @@ class Stage:
 
     @contextmanager
     def _leaving_no_trace(self) -> Generator[None]:
-        """Keep the passes in this context out of the step's records."""
+        """Keep the passes in this context out of the step's records, and compile nothing for them."""
         self._records_passes = False
         try:
-            yield
+            with nullcontext() if self._compiler is None else torch.compiler.set_stance("force_eager"):
+                yield
         finally:
             self._records_passes = True
 

@@ -21,7 +21,7 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
     Activations are left out if the layers take other inputs, or read values.
     """
     dtype = torch.float32 if config.training.precision is Precision.FP32 else torch.bfloat16
-    without_activations = [_sized_by_weights(layer, dtype) for layer in layers]
+    without_activations = [_sized_by_weights(layer, dtype, is_split=not config.training.compile) for layer in layers]
     traced = []
     try:
         with FakeTensorMode(allow_non_fake_inputs=True):
@@ -34,9 +34,9 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
     return traced
 
 
-def _sized_by_weights(layer: nn.Module, dtype: torch.dtype) -> LayerMemory:
+def _sized_by_weights(layer: nn.Module, dtype: torch.dtype, *, is_split: bool) -> LayerMemory:
     """Return the part of a layer's memory that follows from its shapes alone: buffers and unsummed gradients."""
-    linear = {module.weight for module in layer.modules() if type(module) is nn.Linear}
+    linear = {module.weight for module in layer.modules() if is_split and type(module) is nn.Linear}
     trained = {parameter for parameter in layer.parameters() if parameter.requires_grad}
     return LayerMemory(
         buffers=sum(buffer.numel() * _dtype_of(buffer, dtype).itemsize for buffer in layer.buffers()),

@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.formatting import counted
 from elaswave.config import Parallelism
+from elaswave.engines.pipeline.models import plain_batches
 from elaswave.engines.pipeline.models.transformer import keep_attributes
 from elaswave.errors import ConfigError
 
@@ -160,7 +161,8 @@ class ZeroEmbedding(nn.Module):
     """Replaces an embedding whose output is added."""
 
     def forward(self, *others: Any, **named: Any) -> torch.Tensor:
-        return torch.zeros(())
+        devices = (value.device for value in (*others, *named.values()) if isinstance(value, torch.Tensor))
+        return torch.zeros((), device=next(devices, None))
 
 
 class HiddenStates(nn.Module):
@@ -171,20 +173,19 @@ class HiddenStates(nn.Module):
 
 
 class Activations(NamedTuple):
-    """The tensors that a layer passes to the next.
-
-    A tensor without elements stands for None, as only tensors can be sent.
-    """
+    """What a layer passes to the next."""
 
     hidden: torch.Tensor  # (batch, sequence, width)
-    attention_mask: torch.Tensor = torch.empty(0, device="cpu")
-    position_ids: torch.Tensor = torch.empty(0, device="cpu")
-    router_logits: torch.Tensor = torch.empty(0, device="cpu")  # (routers so far, tokens, experts)
+    attention_mask: torch.Tensor | None = None
+    position_ids: torch.Tensor | None = None
+    router_logits: torch.Tensor | None = None  # (routers so far, tokens, experts)
+    is_plain: bool | None = None  # see `plain_batches`; None if the host wasn't asked
 
-    def keywords(self) -> dict[str, torch.Tensor]:
-        """Return these activations as keyword arguments of the model's forward."""
+    def keywords(self, *, are_tokens: bool = False) -> dict[str, torch.Tensor]:
+        """Return these activations as keyword arguments of the model's forward; `hidden` may be tokens."""
         optional = {"attention_mask": self.attention_mask, "position_ids": self.position_ids}
-        return {"inputs_embeds": self.hidden} | {name: value for name, value in optional.items() if value.numel()}
+        first = {"input_ids" if are_tokens else "inputs_embeds": self.hidden}
+        return first | {name: value for name, value in optional.items() if value is not None}
 
 
 class ModuleLayer(nn.Module):
@@ -192,7 +193,10 @@ class ModuleLayer(nn.Module):
 
     Attributes:
         around: that module itself, and the model around it. They compute in this layer's mode.
+        own_block: that module if it is a block, or has all blocks; otherwise None.
     """
+
+    own_block: nn.Module | None
 
     def __init__(self, shell: Any, name: str, parts: PartNames) -> None:
         """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
@@ -209,8 +213,22 @@ class ModuleLayer(nn.Module):
         self._buffers = owner._buffers
         self._non_persistent_buffers_set = owner._non_persistent_buffers_set
         self._modules = owner._modules
+        vars(self)["own_block"] = owner if name in (parts.blocks or (parts.trunk,)) else None  # no submodule either
+        self._has_all_blocks = self._is_trunk and not parts.blocks
         inside = set(self.modules())
         self.around = [part for part in shell.modules() if part not in inside and not isinstance(part, PassThrough)]
+
+    def move_surroundings(self, device: torch.device) -> None:
+        """Move the buffers of the model around this layer, such as rotary frequencies, to a device."""
+        for part in self.around:
+            part._buffers.update({name: buffer.to(device) for name, buffer in part.named_buffers(recurse=False)})
+
+    def annotated(self, x: Any) -> Any:
+        """Return the first layer's inputs, which are still on the host, with the entry `is_plain`."""
+        if self._has_all_blocks:  # it gets the tokens, from which a model may derive a mask of its own
+            return x
+        inputs = _as_mapping(x)
+        return {**inputs, "is_plain": plain_batches.is_plain(inputs)}
 
     def forward(self, x: Any) -> Any:
         """Compute this layer inside the cut-down model, and return its activations for the next layer.
@@ -221,23 +239,26 @@ class ModuleLayer(nn.Module):
         for module in self.around:
             module.training = self.training
         if self._is_trunk:
-            inputs = x if isinstance(x, Mapping) else {"input_ids": x}
-            passed_on = {name: value for name, value in inputs.items() if name != "input_ids"}
-            return self._through_trunk(inputs, Activations(inputs["input_ids"], **passed_on))
-        received = Activations(*x) if isinstance(x, tuple) else Activations(x)
-        return self._through_head(received) if self._is_head else self._through_trunk(received.keywords(), received)
+            passed_on = dict(_as_mapping(x))
+            received = Activations(passed_on.pop("input_ids"), **passed_on)
+        else:
+            received = Activations(*x) if isinstance(x, tuple) else Activations(x)
+        if self._is_head and not self._has_router_loss and received.is_plain is not None:
+            received = Activations(received.hidden, is_plain=True)  # it needs no mask
+        with contextlib.nullcontext() if received.is_plain is None else plain_batches.known_as(received.is_plain):
+            return self._through_head(received) if self._is_head else self._through_trunk(received)
 
-    def _through_trunk(self, inputs: Mapping[str, torch.Tensor], received: Activations) -> Any:
+    def _through_trunk(self, received: Activations) -> Any:
         """Run the model below its head, where only this layer computes, and return the next layer's input.
 
         The mask, positions and routers' logits in `received` are passed on with the new hidden states.
         """
-        output = self._shell[0].base_model(**inputs, use_cache=False)
+        output = self._shell[0].base_model(**received.keywords(are_tokens=self._is_trunk), use_cache=False)
         result = received._replace(hidden=output.last_hidden_state)
         if self._has_router_loss and (logits := output.get("router_logits")):
-            earlier = [received.router_logits] if received.router_logits.numel() else []
+            earlier = [] if received.router_logits is None else [received.router_logits]
             result = result._replace(router_logits=torch.cat([*earlier, torch.stack(logits)]))
-        return tuple(result) if any(part.numel() for part in result[1:]) else result.hidden
+        return tuple(result) if any(part is not None for part in result[1:]) else result.hidden
 
     def _through_head(self, received: Activations) -> Any:
         """Return the logits for the last hidden states; with a mixture of experts' auxiliary loss, that loss, too."""
@@ -246,13 +267,17 @@ class ModuleLayer(nn.Module):
             return shell(inputs_embeds=received.hidden, use_cache=False).logits
 
         def add_router_logits(module: nn.Module, inputs: object, output: Any) -> None:
-            output["router_logits"] = received.router_logits.unbind()
+            output["router_logits"] = () if received.router_logits is None else received.router_logits.unbind()
 
         # With labels the model adds the routers' loss, by its own formula and weight, to that of `_zero_loss`.
         labels = torch.full(received.hidden.shape[:2], IGNORED_LABEL, device=received.hidden.device)
         with shell.base_model.register_forward_hook(add_router_logits):
             output = shell(**received.keywords(), labels=labels, use_cache=False)
         return output.logits, output.loss.reshape(1)
+
+
+def _as_mapping(x: Any) -> Mapping[str, Any]:
+    return x if isinstance(x, Mapping) else {"input_ids": x}
 
 
 def set_training(model: nn.Module, mode: bool) -> None:

@@ -10,7 +10,6 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.base.device_copies import copy_to_device
 from elaswave.config import Model
 from elaswave.errors import ConfigError
 
@@ -51,9 +50,11 @@ class KeyedDropout(StreamUser, nn.Dropout):
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # type: ignore[override]  # (batch, ...)
         if self.p == 0.0 or not self.training or self.streams is None:
             return x
+        if torch.compiler.is_compiling():  # the compiler fuses torch's dropout, whose generator is seeded for the layer
+            return functional.dropout(x, self.p)
         keep = 1.0 - self.p
         mask = self.streams.mask(self.layer, self.site, tuple(x.shape), keep)
-        return _Masked.apply(x, copy_to_device(mask, x.device), 1.0 / keep if keep else 0.0)
+        return _Masked.apply(x, mask.to(x.device), 1.0 / keep if keep else 0.0)
 
 
 class _Masked(torch.autograd.Function):

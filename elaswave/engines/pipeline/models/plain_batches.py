@@ -1,0 +1,65 @@
+"""Tells transformers whether a batch is *plain*, that is neither padded nor packed, so that it needn't ask the device.
+
+A plain batch needs no mask, and so gets the fastest attention. The host decides that once, before the batch leaves it,
+and the answer travels with the activations.
+"""
+
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+import torch
+
+from elaswave.base.patches import Patch
+
+PLAIN_BATCHES = Patch(
+    name="plain-batches",
+    replaces=("transformers.masking_utils:{fast_all, find_packed_sequence_indices}",),
+    reason=(
+        "Each layer of a pipeline builds the attention mask, and would wait for the GPU to tell whether the batch is "
+        "padded or packed. While a layer runs, these functions give the answer that the host has found."
+    ),
+    tested="transformers",
+    switch="Only with a model of transformers in a pipeline, and not on CPUs. With other releases, layers wait.",
+)
+
+
+def is_plain(inputs: Mapping[str, Any]) -> bool | None:
+    """Return whether inputs on the host are plain; None if transformers must decide, as for a mask of all pairs.
+
+    As in transformers, positions tell of packed documents only if there is no mask.
+    """
+    mask = inputs.get("attention_mask")
+    positions = inputs.get("position_ids")
+    if not _can_tell() or any(part is not None and part.dim() != 2 for part in (mask, positions)):
+        return None
+    if mask is not None:
+        return bool(mask.all())
+    return positions is None or not _document_numbers(positions).any()
+
+
+@contextmanager
+def known_as(is_plain: bool) -> Generator[None]:
+    """Let transformers take each batch as plain, or as not plain, in this context."""
+    PLAIN_BATCHES.check()
+    masking: Any = import_module("transformers.masking_utils")
+    originals = masking.fast_all, masking.find_packed_sequence_indices
+    masking.fast_all = lambda mask: is_plain
+    masking.find_packed_sequence_indices = lambda positions: None if is_plain else _document_numbers(positions)
+    try:
+        yield
+    finally:
+        masking.fast_all, masking.find_packed_sequence_indices = originals
+
+
+@cache
+def _can_tell() -> bool:
+    """Return whether this release of transformers has the functions that `known_as` replaces."""
+    return PLAIN_BATCHES.problem() is None
+
+
+def _document_numbers(positions: torch.Tensor) -> torch.Tensor:
+    """Return each token's document in its row; a new one begins wherever the position doesn't rise by one."""
+    return (positions.diff(prepend=positions[:, :1] - 1) != 1).cumsum(1)

@@ -1,0 +1,146 @@
+"""`training.compile` compiles each kind of layer once, and no worker's history changes a bit.
+
+The graphs run without Inductor here, which `equivalence/test_compiled_layers.py` has.
+"""
+
+from functools import partial
+
+import pytest
+import torch
+from support.stages import WIDTH, Calls, Rows, Vectors, compute, hold, same_sums, squared_error, sums_of
+from torch import nn
+
+import elaswave as ew
+from elaswave.config import Model
+from elaswave.core.liveness import SHAPES_MAX
+from elaswave.engines.pipeline.execution import compilation
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.transformer import GPT, set_streams
+from elaswave.errors import ConfigError
+from elaswave.state.numerics.flat_sums import Accumulator
+from elaswave.state.rng_resharding import Streams
+
+pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute")  # which the compiler reads
+
+
+@pytest.fixture(autouse=True)
+def graphs(monkeypatch):
+    """All that were compiled."""
+    graphs = []
+    monkeypatch.setattr(compilation, "BACKEND", lambda graph, inputs: graphs.append(graph) or graph.forward)
+    yield graphs
+    torch.compiler.reset()
+
+
+def stage_of(model, source=None, *, compiles=True, loss=None, **options):
+    layers, streams = Layers(model, seed=0, loss=loss), Streams(0)
+    options |= {"make_accumulator": Accumulator, "set_streams": partial(set_streams, streams=streams)}
+    stage = Stage(
+        layers, source or Rows(), streams, dtype=torch.float32, targets_per_step=10, compiles=compiles, **options
+    )
+    stage.trial_step = 1
+    return hold(stage, range(layers.num_layers))
+
+
+def of_vectors(layers, source=None, **options):
+    return stage_of(layers, source or Vectors(), loss=squared_error, **options)
+
+
+def whole(stage, micro_batch=0):
+    return compute([stage], [(0, 0, stage.layers.num_layers)], micro_batch)
+
+
+def gpt(dropout=0.0):
+    return GPT(Model(layers=10, width=8, heads=2, sequence_length=8, dropout=dropout))
+
+
+def llama():
+    transformers = pytest.importorskip("transformers")
+    sizes = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    return CausalLM(transformers.LlamaConfig(**sizes, num_hidden_layers=3))
+
+
+def of_script():
+    """More kinds than torch compiles for one function, between linear layers."""
+    kinds = nn.Tanh, nn.ReLU, nn.GELU, nn.SiLU, nn.ELU, nn.Sigmoid, nn.Softplus, nn.Softsign, nn.Mish
+    return [part for kind in kinds for part in (nn.Linear(WIDTH, WIDTH), kind())]
+
+
+@pytest.mark.parametrize(("make", "kinds"), [(gpt, 3), (llama, 1), (of_script, 11)])
+def test_each_kind_is_compiled_once_and_computes_what_it_does_uncompiled(make, kinds, graphs):
+    """The script's first linear layer is a kind of its own, as its input takes no gradient."""
+    model = make()
+    build = of_vectors if make is of_script else stage_of
+    compiled, plain = build(model), build(model, compiles=False)
+    assert [whole(compiled, n) for n in range(2)] == pytest.approx([whole(plain, n) for n in range(2)])
+    for unit, sums in sums_of([plain]).items():
+        assert (sums_of([compiled])[unit] - sums).double().norm() <= 1e-5 * sums.double().norm()
+    compiled.evaluate((0, 1), 0, 2, (Vectors if make is of_script else Rows)().batch((0, 1))[0])
+    assert len(graphs) == kinds
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_cuts_and_moved_layers_change_no_bit_and_compile_nothing(checkpointing, graphs):
+    alone = stage_of(gpt(0.3))
+    loss = whole(alone)
+    assert loss != pytest.approx(whole(stage_of(gpt(), compiles=False)), rel=1e-5)
+    first, second = (stage_of(gpt(0.3), checkpointing=checkpointing) for _ in range(2))
+    hold(second, range(9, 12))
+    hold(second, range(4, 12))
+    assert compute([first, second], [(0, 0, 4), (1, 4, 12)], 0) == loss
+    assert same_sums(sums_of([first, second]), sums_of([alone]))
+    assert len(graphs) == 3
+
+
+def test_a_block_with_a_hook_does_not_get_the_code_of_one_without():
+    layers = [nn.Sequential(nn.Linear(WIDTH, WIDTH)) for _ in range(3)]
+    layers[2][0].register_forward_hook(lambda module, inputs, output: 3 * output)
+    assert whole(of_vectors(layers)) == pytest.approx(whole(of_vectors(layers, compiles=False)))
+
+
+def test_a_step_that_compiles_is_announced_and_not_timed():
+    stage = of_vectors([nn.Linear(WIDTH, WIDTH)])
+    announced, work = [], []
+    stage.on_compile = lambda: announced.append(len(work))
+    for _ in range(2):
+        stage.timer.begin(is_whole_step=True)
+        whole(stage)
+        stage.timer.note_pass(0, 0, 1, 0.0, work=1)
+        stage.timer.commit()
+        work.append(stage.timer.report_layers([0], [1.0], 1)[-1])
+    assert (announced, work) == ([0], [0, 1])
+
+
+def test_a_graph_break_is_refused():
+    stage = of_vectors([Calls(lambda linear, x: linear(x) if x.sum() > 0 else -linear(x))])
+    with pytest.raises(ConfigError, match=r"training.compile.*layer 0 can't be compiled as one graph \(Data-dep"):
+        whole(stage)
+
+
+def test_each_shape_has_its_own_code_until_there_are_too_many(graphs):
+    class Growing(Vectors):
+        def batch(self, ids):
+            return torch.ones(ids[0] + 2, WIDTH), torch.ones(ids[0] + 2, WIDTH)
+
+    stage = of_vectors([nn.Linear(WIDTH, WIDTH), nn.Tanh()], Growing())
+    for micro_batch in range(SHAPES_MAX):
+        whole(stage, micro_batch)
+    assert len(graphs) == 2 * SHAPES_MAX
+    with pytest.raises(ConfigError, match="layer 0 gets inputs of more than 8 shapes"):
+        whole(stage, SHAPES_MAX)
+
+
+def test_a_compiler_that_fails_is_told_before_the_training(monkeypatch):
+    def without_compiler(graph, inputs):
+        raise FileNotFoundError("g++")
+
+    monkeypatch.setattr(compilation, "BACKEND", without_compiler)
+    with (
+        pytest.raises(ConfigError, match=r"can't compile here \(.*g\+\+\); install a C\+\+ compiler"),
+        ew.join(ew.load_config(None, ["--training.compile=true"])) as job,
+    ):
+        job.pipeline(
+            [nn.Linear(WIDTH, WIDTH)], torch.utils.data.TensorDataset(*torch.ones(2, 16, WIDTH)), loss=nn.MSELoss()
+        )
