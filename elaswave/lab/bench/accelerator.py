@@ -363,4 +363,4 @@ class Checks:
 
 
 def _errors(history: History) -> str:
-    return "; ".join(dict.fromkeys(note.text for note in history.notes if note.kind == "error"))
+    return "; ".join(dict.fromkeys(note.text for note in history.notes if note.kind in ("error", "warning")))
