@@ -1,5 +1,7 @@
 """Build what a config describes. Scheduled options are functions of the step, so no scheduler state needs saving.
 
+## Limits (pipelines): Parameter groups and schedules
+
 A script's optimizer keeps its groups. They may contain parameters of the modules given to `job.pipeline`, or of
 `model.parameters()`, which needs memory for the whole model. A function that makes the optimizer gets two groups: the
 matrices, and all other parameters with `weight_decay` 0. With `optimizer.decay = "all"`, all are in the first. With

@@ -3,6 +3,8 @@
 Its layers share their parameters with the script's model. Frozen weights are constants of the layers, like buffers:
 every worker has loaded them, so they need no optimizer state, no snapshots, and no transfer in a recovery.
 
+## Limits (pipelines): A script's model of transformers
+
 The model is converted to float32 on the host. Its layers must reproduce its logits and loss on a test input, or
 `job.pipeline` raises an error. Blocks that can't be separated, as Bloom's, become one layer. Checkpoints contain the
 frozen weights.

@@ -1,5 +1,7 @@
 """Turns chats into tokens by the model's chat template, with labels for the assistant's answers alone.
 
+## Limits (pipelines): Chat templates
+
 A template may mark the answers with `{% generation %}`. Otherwise, an answer begins where the template's prompt for it
 ends, and ends where the chat up to this answer does, without white space behind it. Some templates write the last
 answer differently from earlier ones; an earlier one then is its content and the special token behind it. A chat for

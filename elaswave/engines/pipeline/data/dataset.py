@@ -1,5 +1,7 @@
 """The interface of data sets, and samples cut from a stream of tokens.
 
+## Limits (pipelines): Datasets of equally shaped tensors
+
 Besides torch's datasets, `job.pipeline` takes an object with `__len__`, `sample(index)`, which returns tensors of one
 shape, and `identity()`, a string that identifies the data. It is shuffled, unless `in_order = True`. These methods are
 optional:

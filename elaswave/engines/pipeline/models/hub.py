@@ -3,6 +3,8 @@
 The files of a commit never change, so a worker whose machine has them in its cache needs no network. A file is
 absent only if the Hub has said so, now or to this cache. Any other failure is told, after the client's own retries.
 
+## Limits (pipelines): Models from the Hub or a folder
+
 Each machine fetches the config, the tokenizer and one form of the weights into Hugging Face's cache. `HF_TOKEN`,
 `HF_HOME` and `HF_HUB_OFFLINE` work as usual. No code from the Hub is run.
 
