@@ -6,7 +6,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -37,13 +37,18 @@ from elaswave.engines.pipeline.models.cutting import ModuleLayer
 from elaswave.errors import ConfigError
 from elaswave.state.numerics import attention
 from elaswave.state.numerics.flat_sums import Accumulator
-
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.build import MicroBatches
-    from elaswave.state.rng_resharding import Streams
+from elaswave.state.rng_resharding import Streams
 
 IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its index in the table
 Enter = Callable[[], tuple[Between, Tensors]]  # see `Stage._enter`
+
+
+class BatchSource(Protocol):
+    """Chooses the samples of a micro-batch, and loads their inputs and targets; see `build.MicroBatches`."""
+
+    def ids(self, step: int, micro_batch: int) -> tuple[int, ...]: ...
+    def batch(self, ids: Sequence[int]) -> tuple[Any, Any]: ...
+    def work(self, ids: Sequence[int]) -> float: ...
 
 
 @dataclass(slots=True, kw_only=True)
@@ -75,8 +80,8 @@ class Stage:
     def __init__(
         self,
         layers: Layers,
-        source: "MicroBatches",
-        streams: "Streams",
+        source: BatchSource,
+        streams: Streams,
         *,
         make_accumulator: Callable[..., Accumulator],
         set_streams: Callable[[nn.Module], None],
