@@ -13,6 +13,7 @@ from elaswave.base.device import CPU
 
 HUGE_PAGE_BYTES = 2 << 20
 MADV_HUGEPAGE = 14  # some builds of Python lack the name
+MADV_POPULATE_WRITE = 23
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 """Options of `mallopt`, https://man7.org/linux/man-pages/man3/mallopt.3.html"""
@@ -54,6 +55,16 @@ def scratch(num_elements: int, dtype: torch.dtype = torch.float32, device: torch
 def touch_pages(memory: torch.Tensor) -> None:
     """Make the kernel allocate all pages of a flat uint8 tensor now; overwrites its content."""
     memory[:: mmap.PAGESIZE].zero_()
+
+
+def prefault(memory: torch.Tensor) -> None:
+    """Make the kernel allocate the pages of a flat uint8 tensor now, while others may write to it.
+
+    Does nothing before Linux 5.14.
+    """
+    offset = memory.data_ptr() % mmap.PAGESIZE
+    address = ctypes.c_void_p(memory.data_ptr() - offset)
+    ctypes.CDLL(None).madvise(address, ctypes.c_size_t(offset + len(memory)), MADV_POPULATE_WRITE)
 
 
 def release_freed_memory() -> None:

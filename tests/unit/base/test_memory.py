@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import os
 import re
 from pathlib import Path
 
@@ -9,9 +10,10 @@ import pytest
 import torch
 from support import warm
 
-from elaswave.base.allocation import allocate, release_freed_memory
+from elaswave.base.allocation import allocate, prefault, release_freed_memory
 
 PIECE_BYTES, PIECES = 100_000, 400
+KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 
 
 def own_bytes() -> int:
@@ -25,6 +27,16 @@ def test_memory_below_what_is_still_used_is_given_back():
     before = own_bytes()
     release_freed_memory()
     assert before - own_bytes() > PIECES * PIECE_BYTES / 2
+
+
+@pytest.mark.skipif(KERNEL < (5, 14), reason="older kernels can't allocate pages in advance")
+def test_pages_are_allocated_in_advance_and_keep_their_content():
+    memory = allocate(64 << 20, torch.uint8)
+    memory[::65536][:10] = 7
+    before = own_bytes()
+    prefault(memory[100:])
+    assert own_bytes() - before > 48 << 20
+    assert memory[: 1 << 20].sum() == 70
 
 
 RESERVES = """

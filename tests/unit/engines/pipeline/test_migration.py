@@ -132,6 +132,16 @@ def test_a_shard_is_transferred_once_and_stays_verified(thread, log):
     assert log[-3:] == TAKEN
 
 
+def test_new_pages_are_allocated_in_the_background_before_the_shard_arrives(thread, log, monkeypatch):
+    monkeypatch.setattr("elaswave.engines.pipeline.migration.PREFAULT_BYTES", 4)
+    monkeypatch.setattr("elaswave.engines.pipeline.migration.prefault", lambda piece: log.append(f"{len(piece)} bytes"))
+    memory = [torch.empty(7, dtype=torch.uint8)]
+    moving = Migration(FakeShards(log), VERSION, thread, {}, FakeRemap(log, "shards"), new_memory=memory)
+    go_on_until(moving, log, "3 bytes")
+    assert [entry for entry in log if "bytes" in entry] == ["4 bytes", "3 bytes"]
+    assert moving.state < MigrationState.UNPACKING
+
+
 def test_the_wait_for_a_shard_is_counted(thread, log):
     moving = migration(log, thread)
     moving.await_shard()
