@@ -25,7 +25,7 @@ from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.restarts.policy import RestartHistory
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.exit_report import ERROR_FILE, ExitReport
-from elaswave.run.event_fields import Error
+from elaswave.run.telling import tell_warning
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -117,8 +117,7 @@ class LocalRanks:
 
     def warn(self, message: str) -> None:
         """Print a warning on the console, and record it in the run's events."""
-        agent_log.warning("%s", message)
-        self.service.recorder.emit(Error, message=message, is_warning=True)
+        tell_warning(self.service.recorder, message)
 
     # -- starting ----------------------------------------------------------------------------------------------
 

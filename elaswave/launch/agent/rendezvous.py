@@ -60,11 +60,12 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     from elaswave.control.protocol.secret import variables_on_one_machine
     from elaswave.launch.agent import torch_contract
     from elaswave.launch.command import COMMAND_VARIABLE, Command, program_words
-    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback
+    from elaswave.launch.launch_settings import RANKS_PENDING, are_loopback
+    from elaswave.run.telling import is_followed
 
     end_as_first_process()
     raise_open_files_limit()  # before any process starts: a script's own store has a connection to every rank
-    if os.environ.get(FOLLOWED_VARIABLE) == "1":
+    if is_followed():
         agent_log.setLevel(logging.ERROR)
     if (message := torch_contract.why_too_old()) is not None:
         raise LaunchError(message)
