@@ -88,7 +88,7 @@ def test_a_spare_that_the_finished_job_dismisses_has_not_failed(job: ToyJob):
     job.wait_until(lambda: not Path(f"/proc/{spare}").exists())  # the agent has seen its end
     last.touch()
     assert job.ended(agent) == 0
-    assert "spares end before" not in job.output(agent)
+    assert "standbys end before" not in job.output(agent)
 
 
 @pytest.mark.slow

@@ -1,9 +1,13 @@
 """Decides on a fallback to plain torchrun when a script that never asked to be elastic fails in its first two steps.
 
-Those steps are the job's probation, in which a failure may be elaswave's. On GPUs it lasts until NCCL has carried two
-steps. After a failure, the script runs once more as under torchrun. A worker that commits the probation's last step
-tells its agent. For the agents of other nodes, it also removes a file that marks the probation: that works on a full
-disk, too.
+Those steps are the job's probation, in which a failure may be elaswave's. A worker that commits the probation's last
+step tells its agent. For the agents of other nodes, it also removes a file that marks the probation: that works on a
+full disk, too.
+
+## Limits (scripts that restart): Failures in the first steps
+
+An unedited script that fails in its first two steps, its *probation*, runs once more as under torchrun. On GPUs the
+probation lasts until NCCL has carried two steps.
 
 A failure is an error, a crash, a hang or any exit status but 0. The second run has new interpreters, the frameworks'
 own classes, and none of ElasWave's settings for deterministic kernels. Only `PYTHONHASHSEED`, the check after a restart

@@ -4,7 +4,9 @@ A worker that fails is replaced, and the others compute its batches. Nobody repe
 such as saving the model. A task of the main worker in which the next one fails, too, is left undone. And a job of which
 only one worker can start is not the job that was asked for.
 
-So the job fails if the main worker is killed or stopped when the others have ended, as while it saves under a stored
+## Limits (launching): Errors of the main worker
+
+The job fails if the main worker is killed or stopped when the others have ended, as while it saves under a stored
 `rank == 0`. If two main workers in a row raise the same exception after the same step, the job goes on without that
 task, and ends with status 1 if both were on one node.
 """

@@ -94,7 +94,7 @@ class Spares:
         self._remove(spare)
         self._history = RestartHistory()
         self._ranks.assign(rank, spare.process, spare.destination)
-        agent_log.debug("spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
+        agent_log.debug("standby (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
         return True
 
     def is_worth_waiting_for(self, waited_s: float) -> bool:
@@ -199,7 +199,7 @@ class Spares:
         report = exit_report.read(spare.process.mailbox)
         # The first failure of a spare isn't shown, as the next spare may succeed.
         if report is not None and report.trace and self._history.failures:
-            self._ranks.error_printer.show(f"a spare (pid {spare.process.pid})", report)
+            self._ranks.error_printer.show(f"a standby (pid {spare.process.pid})", report)
         self.note_failure(report)
         decision = decide(WorkerEnd(exit_code=exit_code, has_joined=False), self._history, self._max_restarts)
         self._history = decision.history
@@ -209,9 +209,9 @@ class Spares:
         self._wanted_count = 0
         is_unneeded = service.view is None or (exit_code == 0 and service.has_finished(spare.process.worker_id))
         if report is not None and report.is_replaying:
-            agent_log.warning("failed workers probably can't be replaced; a spare has ended: %s", report.error)
+            agent_log.warning("failed workers probably can't be replaced; a standby has ended: %s", report.error)
         elif not (is_unneeded or (report is not None and report.refused)):  # the workers tell of a refusal
-            agent_log.warning("spares end before they are activated; starting no more")
+            agent_log.warning("standbys end before they are activated; starting no more")
 
     def _is_next_due(self, will_script_join: Callable[[], bool]) -> bool:
         """Return whether another spare should be started now.
@@ -263,7 +263,7 @@ class Spares:
         try:
             process = self._ranks.start_process(last_rank, variables, destination, copy)
         except OSError as error:
-            agent_log.warning("cannot start a spare: %s", error)
+            agent_log.warning("cannot start a standby: %s", error)
             self._last_change_s = SYSTEM.monotonic()
             return
         self._spares.append(_Spare(process, destination, is_copy=copy is not None))

@@ -3,6 +3,8 @@
 A framework's worker sees only that GPU. A framework's standby sees none until it has a rank, so whatever its script
 does, it gets no context beside a worker's. `gpu_gate` lets it run up to its first use of the GPU all the same.
 
+## Limits (GPUs and memory): The GPUs of replacements and standbys
+
 A replacement takes the GPU of the failed worker, also if that has another index by now, and waits until the old process
 has exited. If that can't be killed, the GPU stays unused. In a framework's `from_pretrained`, a `device_map` that names
 one GPU means the worker's own, and `"auto"` takes no other. Parameters on another worker's GPU are refused.
