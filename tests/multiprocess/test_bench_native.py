@@ -71,6 +71,9 @@ def test_model_parallel_groups_are_recorded_with_their_activations(capsys: pytes
         ("--model 8B --ep 2", "needs a model with experts"),
         ("--model 30B-A3B --tp 2", "be a multiple of --tp"),
         ("--model 8B --cp 2 --whole", "leave out --trainer and --whole"),
+        ("--stages 3", "must divide --workers, --per-node and the 32 layers"),
+        ("--model 8B --stages 2 --whole", "without experts, --tp"),
+        ("--model 8B --stages 2", "with --recompute none"),
     ],
 )
 def test_a_layout_that_cannot_be_played_is_refused(words, said, capsys: pytest.CaptureFixture[str]):
@@ -113,3 +116,22 @@ def test_plain_fsdp2_plays_about_as_fast_as_it_is_published(capsys: pytest.Captu
 @pytest.mark.slow
 def test_an_agreement_is_measured_on_real_links(capsys: pytest.CaptureFixture[str]):
     assert min(figures(bench(capsys, "--measure-agreement"), "measured").values()) > 0
+
+
+def test_a_pipeline_pays_for_its_holders_steps_on_the_bus_and_on_the_network(capsys: pytest.CaptureFixture[str]):
+    """Each stage has a replica, and so a holder, on another host. All but the bus is as good as free."""
+    pytest.importorskip("transformers")
+    job = "--model tiny --stages 2 --workers 4 --per-node 2 --batches 3 --batch-size 1 --sequence-length 64"
+    result = bench(capsys, f"{job} --recompute none --copies 1 --pcie 1M --numerics exact")
+    plain, exact = (figures(result, f"tiny on 2x2: {name}") for name in ("1F1B", "exact"))
+    weights = 3 * (3 * 256 * 256 + 3 * 256 * 512 + 2 * 256) + 768 * 256  # of a stage
+    shard = weights / 2
+    state, gradient = 12 * shard, 4 * shard
+    assert exact["to_device_ms"] == pytest.approx((state + gradient) / 1e3, rel=0.02), "a snapshot and its update"
+    assert exact["to_host_ms"] >= (state + gradient) / 1e3
+    assert exact["step_ms"] > exact["to_host_ms"] > 100 * plain["step_ms"], "the step waits for the bus"
+    messages = 3 * 2 * (2 * 64 * 256)
+    assert exact["exchanged_gb"] * 1e9 == pytest.approx(8 * weights + 2 * weights + gradient + messages, rel=0.01)
+    assert exact["python_calls"] > exact["launches"] > plain["launches"]
+    assert exact["host_waits"] >= 3, "for each message"
+    assert any(note.startswith("Left out") for note in result["notes"])

@@ -1,4 +1,4 @@
-"""What a healthy step would cost on GPUs against plain FSDP2 or DDP: the real code is recorded, and played back.
+"""What a healthy step would cost on GPUs against plain FSDP2, DDP or 1F1B: real code is recorded, and played back.
 
 A model trains for three steps on tensors without memory. Every kernel, copy, collective, wait and call of Python is
 recorded, and played back at the speeds that `--help` lists:
@@ -8,8 +8,10 @@ recorded, and played back at the speeds that `--help` lists:
     elaswave bench native --model 7B --trainer                 # beside the stock Trainer
     elaswave bench native --model 8B --workers 64 --tp 4 --cp 2
     elaswave bench native --model 30B-A3B --workers 64 --ep 8  # a mixture of experts
+    elaswave bench native --stages 4                           # pipelines, beside a plain 1F1B
 
-`METHOD` says what is recorded and what is modelled. `playback.setup.Speeds` has the rates and their sources. Further:
+`METHOD` and `PIPELINE_METHOD` say what is recorded and what is modelled. `playback.setup.Speeds` has the rates and
+their sources. Further:
 
 - The stock Trainer runs without the small collectives in which it counts tokens.
 - A collective between hosts uses the network cards of its own workers: all cards, if all workers take part.
@@ -39,6 +41,7 @@ Llama 3 8B; `--published` shows that.
 
 import argparse
 import json
+import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
@@ -52,7 +55,7 @@ from elaswave.lab.bench.harness.jobs import run_python
 from elaswave.lab.bench.harness.result import PROGRESS, Result, at_most, spread, summary
 from elaswave.lab.bench.parts import agreement
 from elaswave.lab.playback.player import Played
-from elaswave.lab.playback.setup import ASSUMED, PLAIN, SHAPES, Recompute, Setup, Speeds
+from elaswave.lab.playback.setup import ASSUMED, PLAIN, SHAPES, TOTAL_OVERHEAD, Recompute, Setup, Speeds
 from elaswave.lab.playback.trace import Kind
 from elaswave.lab.simulator.agreement import LEVEL_S, PER_WORKER_S
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, is_beyond_limit
@@ -66,7 +69,8 @@ GOALS_ON_ONE_NODE = {Numerics.FAST: 1.02, Numerics.EXACT: 1.04}  # beside FSDP2 
 GOALS_ON_NODES = {Numerics.FAST: 1.04, Numerics.EXACT: 1.08}
 GOAL_OF_GROUPS = 1.10  # with model parallelism, at equal attention
 GOALS_UP_TO_WORKERS = 64
-TOTAL_OVERHEAD = "whole price"
+GOALS_OF_PIPELINES = {Numerics.FAST: 1.05, Numerics.EXACT: 1.10}  # beside 1F1B, with FlashAttention-3
+FLASH_ATTENTION_3 = "FlashAttention-3"
 WITH_GOALS = EQUAL_ATTENTION, PCIE_4, SLOW_HOST = "equal attention", "and PCIe 4", "and a slow host"
 SHORT_BATCHES = Setup(model="7B", workers=8, batches=3, batch_size=1, sequence_length=4096, recompute=Recompute.NONE)
 STANDARD = (
@@ -81,6 +85,8 @@ MODEL_PARALLEL = (  # a GPU has as many tokens as in the last of these
     Setup(model="8B", workers=64, tp=8, batch_size=16),
     Setup(model="30B-A3B", workers=64, ep=8, batch_size=4, sequence_length=4096, recompute=Recompute.FULL),
 )
+PIPELINE = replace(SHORT_BATCHES, batches=32)
+PIPELINE_REPLICAS = 2, 8
 H100 = Speeds(  # with 2.4 TB/s and 500 W
     product_flops=520e12, attention_flops=380e12, attention_backward_flops=380e12, device_speed=2.1e12
 )
@@ -112,6 +118,23 @@ METHOD = (
     "Don't trust it for differences below 2 %; for how much exchanges slow kernels down; for stragglers and busy "
     "networks; or for memory and recoveries, which `elaswave plan --model-parameters` estimates.",
 )
+PIPELINE_METHOD = (
+    "Nothing has run on a GPU. Recorded, on tensors without memory: each stage of the first pipeline, with the Llama "
+    "of transformers and all that ElasWave does in its main thread, down to its calls of NCCL. That includes the "
+    "snapshots: their gradients' exchange, and their holders' optimizer steps with the trips through the device. The "
+    "figures are those of the busiest stage.",
+    "Modelled: the time of each kernel, copy and exchange, from its bytes and arithmetic; each kernel of Triton as one "
+    "pass over its tensors; Python's time, from the number of its calls; numpy's, from the bytes that it gets; the "
+    "other pipelines, which do the same at the same time. A message starts when both stages have come to it. PCIe "
+    "serves whole copies, in the order in which they become ready.",
+    "1F1B is a formula: the recorded kernels of the same layers with cuDNN's attention, gradients that are added in "
+    "bfloat16, a fused AdamW, and a gather over NVLink. It pays nothing for its host, reduction or clipping. Fused "
+    "kernels, as Megatron has, would make it faster.",
+    "The whole price has torch's own deterministic attention. FlashAttention-3 counts only if the job activates it.",
+    "Left out: other threads, such as the one that scrubs snapshots; the bandwidth of the host's memory, and of PCIe "
+    "switches that GPUs share; the delay of the messages' headers; the processors that NCCL takes while it waits; "
+    "padded or packed batches; loading data; checkpoints; stragglers. Don't trust differences below 2 %.",
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -128,6 +151,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         value = getattr(default, name)
         parser.add_argument(_option(name), type=int, default=value, metavar="N", help=f"{about} (default {value})")
     add_degrees(parser)
+    about = "play pipelines of N stages, with --batches each (without --model: 2 and 8 pipelines of the 7B, with 32)"
+    parser.add_argument("--stages", type=int, default=default.stages, metavar="N", help=about)
     about = "without --model: three jobs with tensor or expert parallelism, in place of the usual ones"
     parser.add_argument("--model-parallel", action="store_true", help=about)
     about = "what backward computes again (default selective)"
@@ -182,17 +207,19 @@ def run(arguments: argparse.Namespace) -> Result:
         config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]},
         compact=True,
         ratio_metric="agreement" if arguments.published else "step_ms",
-        words={name: f"{name} (modelled)" for name in (*Numerics, "FSDP2", "DDP", "played")},
+        words={name: f"{name} (modelled)" for name in (*Numerics, "FSDP2", "DDP", "1F1B", "played")},
     )
     PROGRESS.partial_result = lambda: result
     if arguments.published:
         _compare_with_published(result)
         return result
+    is_pipeline = arguments.stages > 1
+    conditions = pipeline_conditions_of(speeds) if is_pipeline else conditions_of(speeds)
     for setup in setups:
         PROGRESS.report(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
-        add_estimates(result, setup, record_and_play(setup, conditions_of(speeds), [PLAIN, *arguments.numerics]))
+        add_estimates(result, setup, record_and_play(setup, conditions, [PLAIN, *arguments.numerics]))
     assumed = " ".join(f"{_option(speed.name)} {getattr(speeds, speed.name):g}" for speed in ASSUMED)
-    result.notes += [*METHOD, f"Assumed: {assumed}"]
+    result.notes += [*(PIPELINE_METHOD if is_pipeline else METHOD), f"Assumed: {assumed}"]
     return result
 
 
@@ -201,6 +228,9 @@ def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
     for name in DEGREES:
         if getattr(arguments, name) != 1:
             raise ConfigError(_option(name), getattr(arguments, name), "needs --model")
+    if (stages := arguments.stages) != 1:
+        pipeline = replace(PIPELINE, stages=stages, copies=arguments.copies)
+        return [_checked_pipeline(replace(pipeline, workers=stages * replicas)) for replicas in PIPELINE_REPLICAS]
     has_transformers = find_spec("transformers") is not None
     setups = MODEL_PARALLEL if arguments.model_parallel else STANDARD
     return [replace(setup, copies=arguments.copies) for setup in setups if has_transformers or not setup.has_trainer]
@@ -223,10 +253,25 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         is_sharded=not arguments.whole,
         has_trainer=arguments.trainer,
         copies=arguments.copies,
+        stages=arguments.stages,
         **counts,
         **degrees_of(arguments, arguments.workers),
     )
     _check_layout(setup)
+    return setup if setup.stages == 1 else _checked_pipeline(setup)
+
+
+def _checked_pipeline(setup: Setup) -> Setup:
+    """Return the setup of a pipeline. Raises ConfigError or BenchError if it can't be played."""
+    shape = SHAPES[setup.model]
+    if setup.stages < 1 or math.gcd(setup.workers, setup.per_node, shape.layers) % setup.stages:
+        raise ConfigError("--stages", setup.stages, f"must divide --workers, --per-node and the {shape.layers} layers")
+    if setup.is_model_parallel or setup.has_trainer or not setup.is_sharded or shape.experts:
+        raise BenchError("--stages is played without experts, --tp, --cp, --ep, --trainer and --whole")
+    if setup.recompute is not Recompute.NONE:
+        raise BenchError("--stages is played with --recompute none")
+    if find_spec("transformers") is None:
+        raise BenchError("--stages needs transformers: pip install '.[transformers]'")
     return setup
 
 
@@ -257,10 +302,21 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
     return {
         TOTAL_OVERHEAD: speeds,
         "with a mask": replace(speeds, has_mask=True),
-        "FlashAttention-3": speeds.with_flash_attention_3(),
+        FLASH_ATTENTION_3: speeds.with_flash_attention_3(),
         EQUAL_ATTENTION: equal,
         PCIE_4: equal.with_pcie_4(),
         SLOW_HOST: equal.with_slow_host(),
+    }
+
+
+def pipeline_conditions_of(speeds: Speeds) -> dict[str, Speeds]:
+    """Return by name the variants of the assumed speeds under which a pipeline is played."""
+    flash = speeds.with_flash_attention_3()
+    return {
+        TOTAL_OVERHEAD: speeds,
+        FLASH_ATTENTION_3: flash,
+        f"{FLASH_ATTENTION_3} {PCIE_4}": flash.with_pcie_4(),
+        f"{FLASH_ATTENTION_3} {SLOW_HOST}": flash.with_slow_host(),
     }
 
 
@@ -288,22 +344,26 @@ def record_and_play(
 
 
 def _title(setup: Setup) -> str:
+    if setup.stages > 1:
+        return f"{setup.model} on {setup.stages}x{setup.batches_at_once}"
     degrees = "".join(f", {name} {degree}" for name in DEGREES if (degree := getattr(setup, name)) > 1)
     return f"{setup.model} on {setup.workers}{degrees}" + (", Trainer" if setup.has_trainer else "")
 
 
 def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
-    """Return the target for our step time, as a multiple of plain torch's with the same attention; None without one."""
+    """Return the target for our step time, as a multiple of plain torch's; None without one."""
     if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS:
         return None
     if setup.is_model_parallel:
         return GOAL_OF_GROUPS
+    if setup.stages > 1:
+        return GOALS_OF_PIPELINES.get(Numerics(numerics))
     goals = GOALS_ON_ONE_NODE if setup.workers <= setup.per_node else GOALS_ON_NODES
     return goals.get(Numerics(numerics))
 
 
 def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[str, Played]]) -> None:
-    """Add the simulated GPU steps of one setup to the result, with their ratios to plain FSDP2 or DDP, and targets.
+    """Add the simulated GPU steps of one setup to the result, with their ratios to the plain step, and targets.
 
     `estimates` has the steps by contender, and then by the assumed hardware.
     """
@@ -311,6 +371,10 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
     if is_beyond_limit(setup.workers, setup.per_node):
         result.notes.append(f"{title} is {BEYOND_LIMIT}: a real job would be refused")
     baseline = "FSDP2" if setup.is_sharded else "DDP"
+    with_goal = [EQUAL_ATTENTION] if setup.is_model_parallel else WITH_GOALS
+    if setup.stages > 1:
+        baseline = "1F1B"
+        with_goal = [FLASH_ATTENTION_3]
     for contender, steps in estimates.items():
         name = f"{title}: {baseline if contender == PLAIN else contender}"
         result.contenders |= summary({name: _figures_of(steps[TOTAL_OVERHEAD])})
@@ -323,7 +387,6 @@ def add_estimates(result: Result, setup: Setup, estimates: Mapping[str, Mapping[
         name = f"{title}: {contender} / {baseline}"
         result.ratios[name] = spread(ratios[TOTAL_OVERHEAD])
         if (goal := goal_of(setup, contender, plain[TOTAL_OVERHEAD].step_s)) is not None:
-            with_goal = [EQUAL_ATTENTION] if setup.is_model_parallel else WITH_GOALS
             result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in with_goal]
         additions = _largest_additions(steps[TOTAL_OVERHEAD], plain[TOTAL_OVERHEAD])
         result.notes.append(f"{title}, {contender}, beyond {baseline}, hidden or not: {additions}")
@@ -336,6 +399,7 @@ def _figures_of(step: Played) -> dict[str, float]:
         "kernels_ms": 1e3 * step.kernels_s,
         "host_ms": 1e3 * step.host_s,
         "to_host_ms": 1e3 * step.seconds_by_name.get(Kind.TO_HOST, 0.0),
+        "to_device_ms": 1e3 * step.seconds_by_name.get(Kind.TO_DEVICE, 0.0),
         "python_calls": step.python_calls,
         "launches": step.launches,
         "host_waits": step.host_waits,

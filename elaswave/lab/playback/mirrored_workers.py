@@ -1,4 +1,4 @@
-"""Lets this process be the first of any number of workers: all others answer what it says itself.
+"""Lets this process be one of any number of workers: all others answer what it says itself.
 
 The product's member, engines, backend and process groups run as they are. Replaced are the node, the sockets, and the
 kernels of Triton.
@@ -125,24 +125,27 @@ class MirroredMesh(dynamic.Communicator):
             super().wait(done, *arguments, **options)
 
 
-def _client_of(setup: Setup) -> type[joining.SoloClient]:
-    """Return a fake membership client, whose `join` makes this process rank 0 among all the setup's workers."""
+def _client_of(setup: Setup, own_rank: int) -> type[joining.SoloClient]:
+    """Return a fake membership client, whose `join` gives this process a rank among all the setup's workers."""
 
-    class FirstOfMany(joining.SoloClient):
+    class OneOfMany(joining.SoloClient):
+        def __init__(self) -> None:
+            super().__init__()
+            self.rank = own_rank
+            self.worker_id = f"{own_rank:012x}"
+            self.node_id = str(own_rank // setup.per_node)
+
         def join(self, *, address: Mapping[str, object], **_: object) -> View:
-            """Return a made-up view in which this process is rank 0; the other workers' ids are their ranks in hex."""
-            first = topology.ViewMember(
-                rank=0, worker_id=self.worker_id, node_id="0", host_id="0", pid=0, address=address
-            )
-            members = [first]
-            for rank in range(1, setup.workers):
+            """Return a made-up view in which the workers' ids are their ranks in hex."""
+            members = list[topology.ViewMember]()
+            for rank in range(setup.workers):
                 host = str(rank // setup.per_node)
-                members.append(changed(first, rank=rank, worker_id=f"{rank:012x}", node_id=host, host_id=host))
-            self.node_id = first.node_id
+                ids = {"worker_id": f"{rank:012x}", "node_id": host, "host_id": host}
+                members.append(topology.ViewMember(rank=rank, **ids, pid=0, address=address))
             self._on_new_view(View(epoch=1, members=tuple(members), reason="recorded"))
             return self.newest_view
 
-    return FirstOfMany
+    return OneOfMany
 
 
 def _one_for_each(dtype: torch.dtype) -> Callable[..., torch.Tensor]:
@@ -193,17 +196,17 @@ def _digest_kernel_bytes(weighing: in_torch.Weighing) -> int:
     return weighing.dtype.itemsize * sum(size for _, size, _ in weighing.spans)
 
 
-def install(setup: Setup, recorder: KernelRecorder) -> None:
-    """Patch the product for good, so that this process runs as rank 0 of the setup's workers, without the others.
+def install(setup: Setup, recorder: KernelRecorder, rank: int = 0) -> None:
+    """Patch the product for good, so that this process runs as one `rank` of the setup's workers, without the others.
 
     The others are mirrored: each seems to answer what this worker says.
     """
-    os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
+    os.environ.update(RANK=str(rank), LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
     replace(foreign_launcher, "refuse_separate_copies", lambda: None)  # this process stands for all
     replace(device, "choose", lambda *_: DEVICE)
     replace(dynamic, "Group", MirroredGroup)
     replace(joining, "Communicator", MirroredMesh)
-    replace(joining, "SoloClient", _client_of(setup))
+    replace(joining, "SoloClient", _client_of(setup, rank))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
     _form_process_groups_at_once()
@@ -220,8 +223,7 @@ def _form_process_groups_at_once() -> None:
         """Construct a process group, wait until it has formed, and tell the NCCL stand-in its members' ranks."""
         start_forming(process_group, *arguments)
         process_group.thread.join()
-        _, *others = process_group._builtin_group.members
-        process_group._backend.ranks = (0, *(int(worker_id, 16) for worker_id in others))  # ids are ranks in hex
+        process_group._backend.ranks = tuple(int(worker_id, 16) for worker_id in process_group._builtin_group.members)
 
     replace(torch_group, "_problem", lambda *_: "")
     replace(torch_group.TorchGroup, "__init__", form)

@@ -92,6 +92,10 @@ class Event:
             self.synchronize()
         return True
 
+    def elapsed_time(self, _: "Event") -> float:
+        """Return a millisecond, as a trace has no times."""
+        return 1.0
+
 
 @contextmanager
 def polling() -> Iterator[None]:
@@ -108,9 +112,11 @@ class Nccl:
 
     Attributes:
         ranks: the members' ranks in the job; empty for all ranks.
+        peer: the other stage, while a message between stages is launched.
     """
 
     ranks: Sequence[int] = ()
+    peer: int | None = None
 
     class Options:
         def __init__(self) -> None:
@@ -119,6 +125,7 @@ class Nccl:
     def __init__(self, *_: object) -> None:
         self._stream = Stream()
         self._receives = list[tuple[int, int]]()  # rank and bytes
+        self._sent_bytes = 0
 
     def launch(self, kind: Kind, name: str, num_bytes: int, senders: Sequence[int] = ()) -> Event:
         """Record an exchange, and return its work handle, whose `wait` orders the current stream after the exchange."""
@@ -135,19 +142,23 @@ class Nccl:
 
     def _start_coalescing(self) -> None:
         self._receives.clear()
+        self._sent_bytes = 0
 
     def recv(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
         TRACE.host_calls += 1
         self._receives.append((self.ranks[rank], tensors[0].nbytes))
 
     def send(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
-        """Count only the call: a send is taken to be as large as the receive, and to run at the same time."""
+        """Count a send; in a shift it is taken to be as large as the receive, and to run at the same time."""
         TRACE.host_calls += 1
+        self._sent_bytes += tensors[0].nbytes
 
     def _end_coalescing(self) -> Event:
         """Record all receives since `_start_coalescing` as one exchange, and return its work handle."""
-        senders = [rank for rank, _ in self._receives]
-        return self.launch(Kind.SHIFT, "shift", sum(num_bytes for _, num_bytes in self._receives), senders)
+        received_bytes = sum(num_bytes for _, num_bytes in self._receives)
+        if self.peer is not None:
+            return self.launch(Kind.MESSAGE, Kind.MESSAGE, received_bytes + self._sent_bytes, [self.peer])
+        return self.launch(Kind.SHIFT, Kind.SHIFT, received_bytes, [rank for rank, _ in self._receives])
 
     def abort(self) -> None:
         """Do nothing, as no operation is really running."""

@@ -36,6 +36,7 @@ from elaswave.lab.playback.trace import Kind, Recorded
 STEPS = 3  # the last one is played: in those that are a power of two, a job computes a batch twice
 MIRROR = "elaswave.lab.playback.mirrored_workers"  # imports the product, which must find the recorded device
 TRAINERS = "elaswave.lab.playback.trainers"  # needs transformers, too
+PIPELINE = "elaswave.lab.playback.pipeline"  # as does this
 DDP_BUCKET_BYTES = 25 << 20
 NORM_MAX = 1.0
 
@@ -182,7 +183,7 @@ def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: 
         else:
             _record_job(setup, contender, recorder)
     sys.setprofile(None)
-    return {condition: play(TRACE.operations, setup, speeds) for condition, speeds in conditions.items()}
+    return {condition: play([TRACE.operations], setup, speeds) for condition, speeds in conditions.items()}
 
 
 def main() -> None:
@@ -191,10 +192,15 @@ def main() -> None:
     setup = Setup(**request["setup"] | {"recompute": Recompute(request["setup"]["recompute"])})
     conditions = {condition: Speeds(**speeds) for condition, speeds in request["conditions"].items()}
     recorded_device.install(setup.per_node)
-    for module in ("torch._dynamo", MIRROR, *([TRAINERS] if setup.has_trainer else [])):  # once for all forks
+    of_setup = [TRAINERS] if setup.has_trainer else [PIPELINE] if setup.stages > 1 else []
+    for module in ("torch._dynamo", MIRROR, *of_setup):  # once for all forks
         import_module(module)
     with multiprocessing.get_context("fork").Pool(request["processes"], maxtasksperchild=1) as pool:
-        played = pool.map(partial(_record_and_play, setup, conditions), request["contenders"], chunksize=1)
+        if setup.stages > 1:
+            play_pipeline = partial(import_module(PIPELINE).record_and_play, pool, setup, conditions)
+            played = [*map(play_pipeline, request["contenders"])]
+        else:
+            played = pool.map(partial(_record_and_play, setup, conditions), request["contenders"], chunksize=1)
     steps = dict(zip(request["contenders"], played, strict=True))
     sys.stdout.write(json.dumps(steps, default=asdict) + "\n")
 

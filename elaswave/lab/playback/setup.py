@@ -7,6 +7,7 @@ from elaswave.lab.simulator.agreement import LEVEL_S
 from elaswave.lab.simulator.cluster import option
 
 PLAIN = "plain"  # the contender without ElasWave; the others are named by their `training.numerics`
+TOTAL_OVERHEAD = "whole price"  # names the play at the speeds as they are given
 SLOW_PYTHON_S = 1e-6  # of a call in recorded steps, measured on a virtual Xeon of 2 GHz, where a view takes 5 us
 PYTHON_S = SLOW_PYTHON_S / 3  # on a host whose views take a third of that
 
@@ -69,6 +70,7 @@ class Setup:
         tp, cp, ep: the degrees of tensor, context and expert parallelism; `tp * cp` workers share each batch.
         is_sharded: FSDP2 shards the model; else every worker has the whole model.
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
+        stages: above 1, the workers form pipelines of so many stages, and `batches` are each pipeline's micro-batches.
     """
 
     model: str
@@ -84,6 +86,7 @@ class Setup:
     tp: int = 1
     cp: int = 1
     ep: int = 1
+    stages: int = 1
 
     @property
     def is_model_parallel(self) -> bool:
@@ -92,7 +95,7 @@ class Setup:
     @property
     def batches_at_once(self) -> int:
         """The number of different batches that all workers together compute at the same time."""
-        return self.workers // (self.tp * self.cp)
+        return self.workers // (self.tp * self.cp * self.stages)
 
     @property
     def tokens(self) -> int:
@@ -122,6 +125,8 @@ class Speeds:
     network: float = option(45e9, "bytes per second between hosts, for each worker")
     pcie: float = option(50e9, "bytes per second between device and pinned memory")
     host_reads: float = option(6e9, "bytes per second of other copies on or between hosts")
+    host_digests: float = option(17e9, "bytes per second that a pipeline's host digests")
+    numpy_speed: float = option(1e9, "bytes per second of the tensors that a pipeline's host gives to numpy")
     hop_s: float = option(3e-6, "seconds that a collective takes for each worker, besides its bytes")
     launch_s: float = option(6e-6, "seconds that the host takes to launch a kernel")
     call_s: float = option(1.5e-6, "seconds that it takes for a view or an allocation")
@@ -140,6 +145,11 @@ class Speeds:
     def with_flash_attention_3(self) -> "Speeds":
         """Return these speeds with the published FLOP/s of deterministic FlashAttention-3, forward and backward."""
         return replace(self, deterministic_flops=660e12, deterministic_backward_flops=474e12)
+
+    def with_attention_of(self, other: "Speeds") -> "Speeds":
+        """Return these speeds with the deterministic attention of others."""
+        backward_flops = other.deterministic_backward_flops
+        return replace(self, deterministic_flops=other.deterministic_flops, deterministic_backward_flops=backward_flops)
 
     def with_pcie_4(self) -> "Speeds":
         """Return these speeds with the bytes per second that PCIe 4 reaches between device and host."""

@@ -19,15 +19,18 @@ class Kind(StrEnum):
     ATTENTION = "attention"
     COLLECTIVE = "collective"  # gathers or reduces `num_bytes`, of which each worker has a part
     SHIFT = "shift"  # sends to single workers
+    MESSAGE = "message"  # to or from another stage, whose trace has the other end
     TO_HOST = "copy to the host"
     TO_DEVICE = "copy to the device"
     STEP = "step"  # marks the beginning of one
     WAIT = "host wait"  # for the device
     AGREEMENT = "agreement"  # a round of messages between all hosts
     HOST_COPY = "copy between hosts"  # or within one, or from a device to memory that isn't pinned
+    HOST_DIGEST = "digest on the host"
+    NUMPY = "numpy"  # works on `num_bytes`
 
 
-ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY)
+ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY, Kind.HOST_DIGEST, Kind.NUMPY)
 
 
 class Recorded(Exception):
@@ -43,7 +46,8 @@ class Operation:
         host_calls: calls of torch since the last entry that launch nothing, such as views.
         python_calls: calls of all Python functions since the last entry.
         num_bytes: bytes read and written, copied, or exchanged.
-        ranks: the ranks that take part in a collective, or that send equal parts in a shift; empty for all.
+        ranks: the ranks that take part in a collective, or that send equal parts in a shift; empty for all. For a
+            message, the other stage.
         is_deterministic: for attention, whether torch had to choose a kernel that repeats its bits.
     """
 

@@ -50,7 +50,7 @@ class Cluster:
     per_node: int = option(8, "devices per node (8)")
     nodes_per_rack: int = option(8, "nodes per rack, which fail together (8)")
     mtbf_h: float = option(50_000.0, "hours between failures of a device (50000)")
-    hang_share: float = option(0.1, "share of failures that only the lease detects (0.1)")
+    hang_share: float = option(0.1, "share of failures that only missing heartbeats show (0.1)")
     rack_mtbf_h: float = option(0.0, "hours between failures of a rack (0: never)")
     slow_mtbf_h: float = option(0.0, "hours between slow phases of a device (0: none)")
     slowdown: float = option(1.3, "factor by which a slow device takes longer (1.3)")

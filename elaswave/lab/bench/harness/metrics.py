@@ -66,6 +66,7 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     "kernels_ms": "kernels (ms)",
     "host_ms": "host (ms)",
     "to_host_ms": "copies to the host (ms)",
+    "to_device_ms": "copies to the device (ms)",
     "python_calls": "Python calls",
     "launches": "kernel launches",
     "host_waits": "waits of the host",

@@ -8,9 +8,10 @@ import pytest
 import torch
 
 from elaswave.communicator.group import GroupSpec
+from elaswave.errors import BenchError
 from elaswave.lab.playback import mirrored_workers, recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
-from elaswave.lab.playback.player import WAKE_S, Played, duration_s, play
+from elaswave.lab.playback.player import WAKE_S, Played, duration_s, one_f_one_b_s, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import COMPUTE, Kind, Trace
@@ -27,7 +28,7 @@ def played(write_step: Callable[[Trace], object], per_node: int = 8, workers: in
         write_step(trace)
     trace.launch(Kind.STEP, "")
     setup = Setup(model="", workers=workers, per_node=per_node)
-    return play(trace.operations, setup, Speeds(**FREE | UNIT_SPEEDS | speeds))
+    return play([trace.operations], setup, Speeds(**FREE | UNIT_SPEEDS | speeds))
 
 
 def beside(trace: Trace, kind: Kind, num_bytes: int, ranks: Sequence[int] = ()) -> dict[int, int]:
@@ -195,3 +196,65 @@ def test_mirrored_workers_answer_what_this_one_says_and_each_exchange_is_recorde
     assert group.irecv(x, 1).done
     assert x.tolist() == [3, 3]
     assert [operation.kind for operation in trace.operations] == [Kind.AGREEMENT] * 4 + [Kind.HOST_COPY]
+
+
+def played_stages(*write_steps: Callable[[Trace], object], **speeds: float) -> Played:
+    traces = [Trace() for _ in write_steps]
+    for trace, write_step in zip(traces, write_steps, strict=True):
+        for _ in range(2):
+            trace.launch(Kind.STEP, "")
+            write_step(trace)
+        trace.launch(Kind.STEP, "")
+    setup = Setup(model="", workers=2, stages=2)
+    return play([trace.operations for trace in traces], setup, Speeds(**FREE | UNIT_SPEEDS | speeds))
+
+
+def test_a_message_waits_for_both_stages_and_an_agreement_for_all_hosts():
+    def first(trace: Trace) -> None:
+        trace.launch(Kind.KERNEL, "compute", 5)
+        trace.launch(Kind.MESSAGE, "send", 1, ranks=[1])
+        trace.block_host(Kind.AGREEMENT, "vote")
+
+    def second(trace: Trace) -> None:
+        trace.launch(Kind.MESSAGE, "receive", 1, ranks=[0])
+        trace.launch(Kind.KERNEL, "compute", 7)
+        trace.wait("losses")
+        trace.block_host(Kind.AGREEMENT, "vote")
+
+    step = played_stages(first, second)
+    assert (step.step_s, step.kernels_s) == (pytest.approx(5 + 2 + 7 + 1, abs=1e-3), 7)
+
+
+def test_stages_that_wait_for_each_other_are_not_given_a_time():
+    with pytest.raises(BenchError, match="wait for each other"):
+        played_stages(lambda trace: trace.launch(Kind.MESSAGE, "send", 1, ranks=[1]), lambda trace: None)
+
+
+@pytest.mark.parametrize(("kind", "speed"), [(Kind.NUMPY, "numpy_speed"), (Kind.HOST_DIGEST, "host_digests")])
+def test_the_work_of_the_main_thread_delays_what_it_launches_next(kind, speed):
+    def working(trace: Trace) -> None:
+        trace.block_host(kind, kind, 6)
+        trace.launch(Kind.KERNEL, "compute", 1)
+        trace.wait("result")
+
+    assert played(working, **{speed: 2.0}).step_s == pytest.approx(4 + WAKE_S)
+
+
+@pytest.mark.parametrize(("blocks", "waited_s"), [([8], 8), ([2] * 4, 2)])
+def test_a_small_read_waits_for_one_copy_on_the_bus(blocks, waited_s):
+    def reading(trace: Trace) -> None:
+        copying = trace.stream = trace.new_stream()
+        for num_bytes in blocks:
+            trace.launch(Kind.TO_HOST, "state", num_bytes)
+        trace.stream = COMPUTE
+        trace.launch(Kind.KERNEL, "norm", 1)
+        trace.launch(Kind.TO_HOST, "read", 0)
+        trace.launch(Kind.KERNEL, "compute", 10)
+        trace.wait("all", trace.frontier(COMPUTE), trace.frontier(copying))
+
+    assert played(reading).step_s == pytest.approx(waited_s + 10 + WAKE_S)
+
+
+@pytest.mark.parametrize(("stages", "micro_batches"), [(1, 3), (4, 2), (4, 32)])
+def test_a_plain_pipeline_of_equal_stages_has_only_its_bubble(stages, micro_batches):
+    assert one_f_one_b_s([(1, 2)] * stages, micro_batches, message_s=0) == 3 * (micro_batches + stages - 1)

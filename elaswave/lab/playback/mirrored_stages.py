@@ -1,0 +1,145 @@
+"""Lets this process be one stage of a pipeline whose other workers are mirrored.
+
+Beyond `mirrored_workers`, the neighbours' messages and the vote are made up, and the host's own work is recorded.
+"""
+
+import sys
+import threading
+from collections.abc import Callable
+from functools import partial, partialmethod
+from typing import Any
+
+import torch
+from torch.nn import attention as attention_registry
+
+from elaswave.base import allocation
+from elaswave.communicator.spans import Messages
+from elaswave.config import Snapshot
+from elaswave.engines.pipeline import restore, vote
+from elaswave.engines.pipeline.execution import boundary, loss, messages
+from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
+from elaswave.engines.pipeline.recovery_reports import RecoveryReports
+from elaswave.errors import BenchError
+from elaswave.lab.playback import kernels, mirrored_workers
+from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
+from elaswave.lab.playback.llama import COMPUTED_IN
+from elaswave.lab.playback.recorded_device import TRACE, Nccl, replace
+from elaswave.lab.playback.setup import SHAPES, Setup
+from elaswave.lab.playback.trace import Kind
+from elaswave.state.numerics import attention, digests
+from elaswave.state.numerics.norm import LIMBS
+
+LARGE_BYTES = 1 << 20  # lower than the recorder's own, as a shard goes to the host in blocks that would fill its memory
+activated_attention = list[str]()  # the implementations that the job has asked torch for
+
+
+def _wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a method by `wrapper`, which gets the original as its second argument."""
+    replace(owner, name, partialmethod(wrapper, getattr(owner, name)))
+
+
+def _replace_everywhere(function: Callable[..., Any], stand_in: Callable[..., Any]) -> None:
+    """Replace a function in all modules of the product that have imported it."""
+    for name, module in [*sys.modules.items()]:
+        if name.startswith("elaswave.") and vars(module).get(function.__name__) is function:
+            setattr(module, function.__name__, stand_in)
+
+
+def treat_layers_as_on_gpu() -> None:
+    """Patch torch for good, so that the layers of transformers launch on the recorded device what they do on a GPU."""
+    on_host = torch.nn.functional.scaled_dot_product_attention
+    make_tensor = torch.tensor
+
+    def attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, **options: Any) -> torch.Tensor:
+        if not query.is_meta:
+            return on_host(query, key, value, **options)
+        if options.get("attn_mask") is not None:
+            raise BenchError("a layer gives attention a mask, which the playback of a pipeline has no times for")
+        return torch.ops.aten._scaled_dot_product_flash_attention(query, key, value, is_causal=True)[0]
+
+    replace(torch.nn.functional, "scaled_dot_product_attention", attend)
+    replace(torch, "is_autocast_enabled", lambda *_: False)  # it doesn't know the device
+    replace(torch, "tensor", lambda *values, pin_memory=False, **options: make_tensor(*values, **options))
+    # A flag that is read from the device is true: transformers asks whether a sample is a single document.
+    kernels.PLACEHOLDERS[torch.bool] = True
+
+
+def install(setup: Setup, recorder: KernelRecorder, rank: int) -> None:
+    """Patch the product for good, so that this process runs as one rank of the setup's first pipeline."""
+    mirrored_workers.install(setup, recorder, rank)
+    replace(kernels, "LARGE_BYTES", LARGE_BYTES)
+    _replace_everywhere(allocation.touch_pages, lambda _: None)  # the host's buffers must take no memory
+    _replace_everywhere(vote.count_ballots, _complete_vote)
+    _replace_everywhere(digests.weigh, _digest_on_host)
+    _wrap(torch.Tensor, "numpy", _give_to_numpy)
+    replace(RecoveryReports, "is_uncommitted_somewhere", lambda *_: False)
+    replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
+    replace(loss, "MEAN_CHECKS_MAX", 0)  # a real job checks one micro-batch
+    replace(attention, "_all_installed_for", lambda _: ["FA3"])
+    replace(attention_registry, "activate_flash_attention_impl", activated_attention.append)
+    _make_up_headers(setup)
+    _record_messages()
+
+
+def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) -> vote.Vote:
+    """Return the vote of a healthy step; the sum of mirrored ballots would lack the other stages' layers."""
+    losses = (1.0,) * size.num_micro_batches
+    no_digests = (0,) * size.num_shards
+    return vote.Vote(losses=losses, correction=1.0, targets=round(targets), limbs=(0,) * LIMBS, digests=no_digests)
+
+
+def _digest_on_host(values: torch.Tensor, *_: object) -> int:
+    """Record a digest in the main thread, and return what a device's digests are read as.
+
+    Only scrubbing takes one in a healthy step. The played step is such a one, so it gets an average step's share.
+    """
+    if threading.current_thread() is threading.main_thread():
+        TRACE.block_host(Kind.HOST_DIGEST, Kind.HOST_DIGEST, values.nbytes / Snapshot().scrub_steps)
+    return 0
+
+
+def _give_to_numpy(tensor: torch.Tensor, original: Callable[..., Any], **options: bool) -> Any:
+    if threading.current_thread() is threading.main_thread():
+        TRACE.block_host(Kind.NUMPY, Kind.NUMPY, tensor.nbytes)
+    return original(tensor, **options)
+
+
+def _make_up_headers(setup: Setup) -> None:
+    """Patch the mirrored groups, so that each header from another stage announces hidden states, or their gradient."""
+    shape = setup.batch_size, setup.sequence_length, SHAPES[setup.model].width
+    hidden = torch.empty(shape, dtype=COMPUTED_IN, device=DEVICE, requires_grad=True)
+    forward = messages.encode_header(boundary.to_parcel(boundary.Activations([hidden])))
+    backward = messages.encode_header(boundary.gradients_to_parcel([hidden], [hidden]))
+    back_bit = messages.message_tag(0, 0, back=True) - messages.TAG_BASE
+
+    def receive(group: Any, original: Callable[..., Any], tensor: torch.Tensor, src: int, tag: int = 0) -> Any:
+        if tag >= messages.TAG_BASE and len(tensor) == messages.HEADER_WORDS:
+            tensor.copy_(backward if tag & back_bit else forward)
+        return original(group, tensor, src, tag)
+
+    _wrap(mirrored_workers.MirroredGroup, "irecv", receive)
+
+
+def _record_messages() -> None:
+    """Patch the transfers between stages, so that a trace names their other ends, and has the host's waits for them.
+
+    The recorded device calls every event complete, so the product's own code would never wait.
+    """
+
+    def launch(transfers: DeviceMessages, original: Callable[..., None], sends: Messages, receives: Messages) -> None:
+        Nccl.peer, _ = (sends or receives)[0]
+        original(transfers, sends, receives)
+        Nccl.peer = None
+
+    def receive(transfers: Any, original: Callable[..., messages.Parcel], tag: int) -> messages.Parcel:
+        transfers._wait_until(partial(transfers.has_arrived, tag))
+        transfers._arrived[tag].finished.synchronize()
+        return original(transfers, tag)
+
+    def finish(transfers: Any, original: Callable[..., None]) -> None:
+        original(transfers)
+        transfers._stream.synchronize()
+
+    _wrap(DeviceMessages, "_launch", launch)
+    _wrap(DeviceMessages, "receive", receive)
+    _wrap(DeviceMessages, "finish", finish)
