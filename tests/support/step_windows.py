@@ -18,7 +18,7 @@ from support.training import wait_until
 
 from elaswave import train
 from elaswave.engines.pipeline import restore
-from elaswave.engines.pipeline.sharded_state import LocalShards
+from elaswave.engines.pipeline.local_shards import LocalShards
 from elaswave.engines.pipeline.step import PipelineStep
 from elaswave.state.zero import stepper
 from elaswave.state.zero.schema import MASTER

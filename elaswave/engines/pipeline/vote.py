@@ -12,7 +12,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,14 +22,12 @@ from elaswave.core.collective_backend import signed, unsigned
 from elaswave.engines.pipeline.execution.experts import bias_change
 from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.local_shards import LocalShards
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard
 from elaswave.state.numerics.norm import LIMBS
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.stepper import runs_in_shard
-
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.sharded_state import LocalShards
 
 SLOTS_PER_MICRO_BATCH = 5
 DAMAGE_SLOTS = 2  # for units of weights, and snapshots
@@ -258,7 +256,7 @@ def encode_expert_loads(stage: Stage) -> np.ndarray:
     return loads
 
 
-def adjusted_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Tensor | None:
+def adjusted_shard(stage: Stage, shards: LocalShards, vote: Vote) -> torch.Tensor | None:
     """Return a copy of this member's master weights with embedding rows renormalised and routers' biases updated.
 
     Returns None if the step needs neither.

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from elaswave.base.ranges import Range
 from elaswave.communicator.spans import spread
-from elaswave.engines.pipeline.sharded_state import LocalShards, select_ranges
+from elaswave.engines.pipeline.local_shards import LocalShards, select_ranges
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.interleaved_layout import cut
 from elaswave.state.zero.snapshot_ring import ShardOffer

@@ -9,7 +9,7 @@ import pytest
 from elaswave.base.clock import SystemClock
 from elaswave.config import Snapshot
 from elaswave.engines.pipeline import engine
-from elaswave.engines.pipeline.engine import OpenStep
+from elaswave.engines.pipeline.open_step import OpenStep
 from elaswave.engines.pipeline.sharded_state import ShardedState
 
 

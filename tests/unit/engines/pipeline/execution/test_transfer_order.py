@@ -13,8 +13,9 @@ from support.planning import config_of, jobs, plan_of
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.pipeline.engine import LocalSchedule, PipelineEngine
+from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.execution.executor import Operation
+from elaswave.engines.pipeline.open_step import LocalSchedule
 from elaswave.engines.pipeline.planner.microbatch_resharding import remaining_tasks
 from elaswave.engines.pipeline.planner.scheduler import make_plan
 from elaswave.engines.pipeline.planner.timetable import Transfer
