@@ -17,6 +17,7 @@ from elaswave.base.device_copies import pinned
 from elaswave.communicator import device_group
 from elaswave.communicator.device_group import DeviceGroup, HostStaging
 from elaswave.communicator.spans import collect, spread
+from elaswave.engines.pipeline.exchange import HeldBucket
 from elaswave.engines.pipeline.execution.parameter_table import Buckets, ParameterUse, make_parameter_table
 from elaswave.engines.pipeline.execution.weights import DeviceWeights, Weights
 from elaswave.engines.pipeline.gathering import gather_weights
@@ -160,15 +161,11 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
     stage = SimpleNamespace(
         device=DEVICE, weights=weights, refresh_device_weights=lambda: shown.refresh(weights), bind=lambda: None
     )
-    job = SimpleNamespace(
-        shards=SimpleNamespace(layout=layout, index=0, optimizer=SimpleNamespace(host_slot=lambda: (slot, None))),
-        stage=stage,
-        buckets=lambda: [(0, key, group)],
-        member=SimpleNamespace(collective_backend=SimpleNamespace(is_on=False)),
-    )
+    shards = SimpleNamespace(layout=layout, index=0, optimizer=SimpleNamespace(host_slot=lambda: (slot, None)))
+    member = SimpleNamespace(collective_backend=SimpleNamespace(is_on=False))
     own = torch.cat([new[start:stop] for start, stop in layout.ranges(0)])
     slot = SimpleNamespace(tensors={MASTER: own})
-    gather_weights(job, 1)  # type: ignore[arg-type]
+    gather_weights(member, stage, shards, [HeldBucket(0, key, (0, 1), group)], 1)  # type: ignore[arg-type]
     assert [what for what in told if what != "gathered"] == [f"shows {unit}" for unit in key]
     assert told.index("shows 1") < told.index("shows 2") - 1  # others were gathered in between
     assert told[-2:] == ["gathered", "shows 3"]

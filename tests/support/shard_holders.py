@@ -155,14 +155,14 @@ class Members:
             return rows
 
         def roll_forward(shards: LocalShards) -> None:
-            member = SimpleNamespace(world=lambda: None, config=SimpleNamespace(snapshot=SETTINGS))
+            member = SimpleNamespace(world=lambda: None, recorder=None, config=SimpleNamespace(snapshot=SETTINGS))
             engine: Any = SimpleNamespace(
                 member=member, stage=STAGE, state=SimpleNamespace(kept_shards=lambda: [shards])
             )
             damaged = recovery_reports.roll_forward(engine)
             offers[f"w{shards.index}"] = [offer for offer in shards.offers() if offer not in damaged]
 
-        def report(engine: Any, shard: int, version: int, *, is_owner: bool) -> None:
+        def report(recorder: None, shard: int, version: int, *, is_owner: bool) -> None:
             self.reported.append((shard, version, is_owner))
 
         with patch.multiple(recovery_reports, gather_json=gather, report_damaged=report):

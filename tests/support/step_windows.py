@@ -19,7 +19,7 @@ from support.training import wait_until
 from elaswave import train
 from elaswave.engines.pipeline import restore
 from elaswave.engines.pipeline.local_shards import LocalShards
-from elaswave.engines.pipeline.step import PipelineStep
+from elaswave.engines.pipeline.step import StepEngine
 from elaswave.state.zero import stepper
 from elaswave.state.zero.schema import MASTER
 from elaswave.state.zero.snapshots import ShardSnapshot
@@ -102,7 +102,7 @@ class Windows:
                 die()
             return damaged
 
-        wrap(PipelineStep, "_send_update", send_update)
+        wrap(StepEngine, "_send_update", send_update)
         wrap(LocalShards, "step", step)
         wrap(ShardSnapshot, "apply_update", apply_update)
         wrap(restore, "roll_forward", roll_forward)

@@ -22,12 +22,13 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from statistics import mean
-from typing import TYPE_CHECKING
 
 from elaswave.base import host_memory
 from elaswave.base.clock import Deadline
 from elaswave.base.formatting import counted, size
 from elaswave.base.topology import MACHINE_DIGITS, View, ViewMember
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.planner.memory import (
     FLOAT_BYTES,
     Footprint,
@@ -41,19 +42,17 @@ from elaswave.errors import DeadlineExceeded, RefusedError
 from elaswave.launch.agent.standby_room import room_in
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.telling import tell_warning
-
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import PipelineEngine
+from elaswave.state.zero.schema import Schema
 
 CHECK_S = 2.0  # between two tries to find room
 
 
-def await_room(engine: "PipelineEngine", client: NodeClient) -> None:
+def await_room(member: Member, client: NodeClient, layers: Layers, schema: Schema) -> None:
     """Wait until this node's new workers fit into memory; raise RefusedError after `elasticity.wait_for_workers_s`.
 
     A job that is paused takes them in any case, as it would end without them. One that has finished dismisses them.
     """
-    patience_s = engine.member.config.elasticity.wait_for_workers_s
+    patience_s = member.config.elasticity.wait_for_workers_s
     deadline = Deadline(patience_s)
     is_told = False
     while True:
@@ -62,7 +61,7 @@ def await_room(engine: "PipelineEngine", client: NodeClient) -> None:
         if (
             not (view and view.members)
             or view.paused
-            or not (message := _why_no_room(engine, view, len(preview.open_ranks)))
+            or not (message := _why_no_room(member, _footprint_of_state(layers, schema), view, len(preview.open_ranks)))
         ):
             return
         if deadline.passed():
@@ -70,18 +69,17 @@ def await_room(engine: "PipelineEngine", client: NodeClient) -> None:
         if not is_told and client.wait_for_local_rank()[0] == preview.open_ranks[0]:
             is_told = True
             message += f". This node keeps trying for {patience_s:g} s"
-            tell_warning(engine.member.recorder, message)
+            tell_warning(member.recorder, message)
         with suppress(DeadlineExceeded):  # no view comes, but the end of the job may
             client.wait_view(view.epoch, Deadline(CHECK_S))
 
 
-def _why_no_room(engine: "PipelineEngine", view: View, num_newcomers: int) -> str:
+def _why_no_room(member: Member, footprint: Footprint, view: View, num_newcomers: int) -> str:
     """Return why this node's new workers don't fit into the machine or a control group, and the remedy; or nothing."""
-    client = engine.member.client
+    client = member.client
     grown = with_newcomers(view, num_newcomers, client.node_id, client.host_id)
-    footprint = _footprint_of_state(engine)
-    before, after = (_planned_memory(engine, footprint, members) for members in (view, grown))
-    neighbours = [member for member in view.members if member.host_id == client.host_id]
+    before, after = (_planned_memory(member, footprint, members) for members in (view, grown))
+    neighbours = [peer for peer in view.members if peer.host_id == client.host_id]
     unplanned_bytes = num_newcomers * _unplanned_bytes(neighbours, before)
     for pool in host_memory.MemoryGauge().pools():
         # The workers of a container have the same host id, and those of a machine its first digits.
@@ -110,22 +108,20 @@ def with_newcomers(view: View, num_newcomers: int, node_id: str, host_id: str) -
     return replace(view, members=tuple(sorted([*view.members, *newcomers], key=lambda member: member.rank)))
 
 
-def _footprint_of_state(engine: "PipelineEngine") -> Footprint:
+def _footprint_of_state(layers: Layers, schema: Schema) -> Footprint:
     """Return the sizes of the model without its activations: tracing them would run the script's layers."""
     return Footprint(
-        profile=engine.stage.layers.profile(),
-        layers=(LayerMemory(),) * engine.stage.layers.num_layers,
-        state_bytes=engine.optimizer_handle.schema.element_bytes,
+        profile=layers.profile(), layers=(LayerMemory(),) * layers.num_layers, state_bytes=schema.element_bytes
     )
 
 
-def _planned_memory(engine: "PipelineEngine", footprint: Footprint, view: View) -> dict[str, WorkerMemory]:
+def _planned_memory(member: Member, footprint: Footprint, view: View) -> dict[str, WorkerMemory]:
     """Return what the members of a view keep in host memory, by worker id."""
-    config = engine.member.config
+    config = member.config
     planned = memory_of(config, footprint, make_plan(config, None, view, footprint.profile))
-    if engine.member.device_kind == "cpu":
+    if member.device_kind == "cpu":
         return planned
-    with_gradient = 1 + FLOAT_BYTES / footprint.state_bytes  # the sums on a device lend no memory to the snapshots
+    with_gradient = 1 + FLOAT_BYTES / footprint.state_bytes  # the sums on a device lend the host no memory
     return {
         worker_id: memory._replace(sums=0, passes=0, snapshots=round(memory.snapshots * with_gradient))
         for worker_id, memory in planned.items()

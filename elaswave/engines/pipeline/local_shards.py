@@ -10,6 +10,8 @@ from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.config import Snapshot
 from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.run.events import Recorder
+from elaswave.run.telling import tell_error
 from elaswave.state.numerics.digests import Digests, combine, digest
 from elaswave.state.zero import snapshot_ring
 from elaswave.state.zero.interleaved_layout import Layout
@@ -224,3 +226,9 @@ def select_ranges(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor
     if len(pieces) == 1:
         return pieces[0]
     return torch.cat(pieces) if pieces else tensor[:0]
+
+
+def report_damaged(recorder: Recorder, shard: int, version: int, *, is_owner: bool) -> None:
+    kind = "own shard" if is_owner else "copy of shard"
+    text = f"{kind} {shard} of step {version} does not have the announced digest; not used"
+    tell_error(recorder, text, damaged=kind, shard=shard, step=version)

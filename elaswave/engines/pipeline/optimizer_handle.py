@@ -97,7 +97,7 @@ class OptimizerHandle:
         options = self._options(make, chosen_groups, state_schema, schedule or schedule_for_script_optimizer(config))
         self.rule = UpdateRule(make=make, groups=chosen_groups, schema=state_schema, options=options)
         # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
-        self.measures = getattr(tiny_optimizer(make, chosen_groups), "measures", None)
+        self.measures: Callable[[int], bool] | None = getattr(tiny_optimizer(make, chosen_groups), "measures", None)
         if self.measures is not None:
             check_squares(config)
             model.stage.enable_squares(self.measures, config.training.train_batch_size)

@@ -8,11 +8,11 @@ Holders of snapshots repeat the optimizer's step, and so check its owner: a wron
 the next comparison of the snapshots shows it.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
@@ -23,15 +23,19 @@ from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, outvoted_owner
+from elaswave.engines.pipeline.execution.executor import MarkPart
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.online_planner import OnlinePlanner
+from elaswave.engines.pipeline.open_step import OpenStep
 from elaswave.engines.pipeline.planner.plan import Task
+from elaswave.engines.pipeline.sharded_state import ShardedState
 from elaswave.run.event_fields import RecheckFields
 from elaswave.run.events import StepPart
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.digests import combine, digest_of_all
 
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import PipelineEngine
+Compute = Callable[[tuple[Task, ...], MarkPart], None]  # runs this worker's passes of some micro-batches
 
 NEWCOMER = -1  # in place of the version of the rulings, in a worker that has not taken part yet
 
@@ -63,12 +67,25 @@ class PipelineRechecks:
         rulings_reports: each member's `rulings_report` in a recovery; `after_recovery` adopts the newest.
     """
 
-    def __init__(self, engine: "PipelineEngine") -> None:
+    def __init__(
+        self,
+        member: Member,
+        stage: Stage,
+        planner: OnlinePlanner,
+        state: ShardedState,
+        open_step: OpenStep,
+        referee: CorruptionChecker,
+        compute: Compute,
+    ) -> None:
         """Set up the detection of silent data corruption, which recomputes micro-batches and compares the results."""
-        self._engine = engine
-        self._member = engine.member
-        self._members = AllMembers(engine.member)
-        self.referee = CorruptionChecker(engine.member)
+        self._member = member
+        self._stage = stage
+        self._planner = planner
+        self._state = state
+        self._open_step = open_step
+        self._compute_tasks = compute
+        self._members = AllMembers(member)
+        self.referee = referee
         self.num_compared = 0
         self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
         self.rulings_reports: Sequence[Any] = ()
@@ -139,7 +156,7 @@ class PipelineRechecks:
             return
         member = self._member
         self._enforce(self.referee.rule_on_weights(self._members, digest) or self._check_batch())
-        is_shared = any(len(bucket.members) > 1 for bucket in self._engine.plan.buckets)
+        is_shared = any(len(bucket.members) > 1 for bucket in self._planner.present_plan.buckets)
         self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
 
     def _enforce(self, ruling: CorruptionResponse | None) -> None:
@@ -186,7 +203,7 @@ class PipelineRechecks:
         The tasks are computed three more times, the last with a log of operations. `earlier_rounds` has each pipeline's
         digest from the rounds that showed the difference.
         """
-        self._engine.shards.snapshots.await_steps()  # or their operations would get into the log
+        self._state.shards.snapshots.await_steps()  # or their operations would get into the log
         log = OperationLog()
         rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
         evidence = None
@@ -202,7 +219,7 @@ class PipelineRechecks:
 
         Each step begins the choice with another task, so that every member has its turn.
         """
-        tasks = self._engine.plan.tasks
+        tasks = self._planner.present_plan.tasks
         first = self._member.step % len(tasks)
         chosen = list[Task]()
         taken = set[int]()
@@ -229,13 +246,12 @@ class PipelineRechecks:
 
     def _compute_own_segments(self, task: Task, log: OperationLog | None) -> int:
         """Compute this worker's layers for a micro-batch, return their gradients' checksum, and clear the sums."""
-        engine = self._engine
-        stage = engine.stage
+        stage = self._stage
         gradients = stage.gradients
         stage.timer.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
         try:
             with log.recording() if log else nullcontext():
-                engine.compute(engine.local_schedule_for((task,)), self._unrecorded_part)
+                self._compute_tasks((task,), self._unrecorded_part)
             by_unit = {}
             for key, accumulator in gradients.sums.items():
                 for unit in key:
@@ -244,7 +260,7 @@ class PipelineRechecks:
             return digest_of_all(by_unit, self._member.communicator.read)
         finally:
             stage.drop_passes()
-            engine.open_step.begin(stage)
+            self._open_step.begin(stage)
 
     @contextmanager
     def _unrecorded_part(self, part: StepPart, **_: Any) -> Iterator[None]:
@@ -280,22 +296,21 @@ class PipelineRechecks:
 
     # -- weights -----------------------------------------------------------------------------------------------
 
-    def review_snapshots(self) -> None:
+    def review_snapshots(self, rates: tuple[float, ...]) -> None:
         """Find out whether a shard's owner has stepped its optimizer wrongly, as snapshots differ from its digest.
 
         The holders of the snapshots have repeated that step. If they outvote the owner, the recovery takes their state
-        for the right one. Raises as `CorruptionChecker.enforce` does.
+        for the right one. `rates` are the learning rates of that step. Raises as `CorruptionChecker.enforce` does.
         """
         member = self._member
         snapshot = member.config.snapshot
         if not (self.is_on and self.referee.share):
             return
-        engine = self._engine
-        shards = engine.shards
+        shards = self._state.shards
         step = member.step
         own_copies = [shard for shard, copy in shards.snapshots.copies.items() if step in copy.versions]
         own_digests = [(shard, shards.snapshot_digest(shard, step)) for shard in own_copies]
-        conditions = repr([describe_machine(member.device), engine.optimizer_handle.rates(step)])
+        conditions = repr([describe_machine(member.device), rates])
         digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)
         announced = [*shards.digests[step]]
         outvoted = outvoted_owner(announced, [*map(dict, digests_of_copies)], all_conditions)

@@ -1,7 +1,6 @@
 """Reduces the gradient sums of all that hold a layer, so that each member has the gradient of its shard."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -13,52 +12,56 @@ from elaswave.communicator.device_group import block_elements
 from elaswave.communicator.spans import Spans, blocks, spread
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.core.collective_backend import Carrying, Via
-from elaswave.engines.pipeline import rescaling
-from elaswave.engines.pipeline.local_shards import select_ranges
+from elaswave.engines.pipeline.exchange import HeldBucket
+from elaswave.engines.pipeline.execution.gradients import StageGradients
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.local_shards import LocalShards, select_ranges
 from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.flat_sums import to_float
 from elaswave.state.zero import stepper
 from elaswave.state.zero.optimizer import DeviceOptimizer
 
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import PipelineEngine
+ShardScales = Sequence[tuple[int, int, int]]  # see `Rescaler.scales_in_shard`
 
 BLOCK = 1 << 18
 """Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
 
 
 def reduce_shard(
-    engine: "PipelineEngine", other_sums: torch.Tensor | None, backend_of: Via, audit: SumAudit | None
+    stage: Stage,
+    shards: LocalShards,
+    buckets: Sequence[HeldBucket],
+    shard_scales: ShardScales,
+    other_sums: torch.Tensor | None,
+    backend_of: Via,
+    audit: SumAudit | None,
 ) -> torch.Tensor:
     """Reduce the gradients, and return this member's shard of the sum as a flat tensor.
 
     The tensor is float32, or holds fixed-point sums if this member is the only contributor. `other_sums` are the sums
     for this shard from members that no longer hold its layers.
     """
-    shards = engine.shards
-    gradients = engine.stage.gradients
-    buckets = engine.buckets()
-    shard_scales = rescaling.scales_in_shard(engine)
+    gradients = stage.gradients
     steps_on_device = isinstance(shards.optimizer, DeviceOptimizer)
-    is_sent = not steps_on_device and engine.member.size > 1  # as float32, while the sums' memory is lent
+    is_sent = not steps_on_device and shards.layout.num_shards > 1  # as float32, while the sums' memory is lent
     needs_own_memory = is_sent or (shard_scales and not (steps_on_device and gradients.dtype is torch.int32))
     if len(buckets) == 1 and other_sums is None and not needs_own_memory:
-        ((_, key, group),) = buckets
+        ((_, key, _, group),) = buckets
         if group.size == 1:  # the shard is the bucket
             return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
-    device = engine.stage.device if steps_on_device else CPU
+    device = stage.device if steps_on_device else CPU
     shard = scratch(shards.optimizer.num_elements, torch.float32, device)
     is_float = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
-    for number, key, group in buckets:
+    for number, key, members, group in buckets:
         backend = backend_of(group)
-        block_size = BLOCK if engine.stage.device == CPU else _block_on_device(backend)
+        block_size = BLOCK if stage.device == CPU else _block_on_device(backend)
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
         addends = gradients.sums[key].source
         if audit is not None:
-            _audit_parts(audit, addends, shards.layout.spans(number), engine.plan.buckets[number].members)
+            _audit_parts(audit, addends, shards.layout.spans(number), members)
         with backend.reducing(addends, all_blocks) as reduce_next:
             for ranges, block in zip(own_blocks, all_blocks, strict=True):
                 if is_float:
@@ -90,10 +93,9 @@ def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers
             audit.add_part(receiver, [(start, stop)], addends[start:stop])
 
 
-def convert_in_place(engine: "PipelineEngine", sums: torch.Tensor) -> torch.Tensor:
+def convert_in_place(gradients: StageGradients, sums: torch.Tensor, shard_scales: ShardScales) -> torch.Tensor:
     """Overwrite compact sums that are this worker's whole shard with their float32 values, which saves memory."""
-    engine.stage.gradients.are_spent = True
-    shard_scales = rescaling.scales_in_shard(engine)
+    gradients.are_spent = True
     gradient = sums.view(torch.float32)
     for (ranges,) in blocks([((0, len(sums)),)], stepper.DEVICE_BLOCK):
         to_float(select_ranges(sums, ranges), ranges, gradient, shard_scales)

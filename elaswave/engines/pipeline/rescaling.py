@@ -2,23 +2,22 @@
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from elaswave.base.ranges import intersect
+from elaswave.base.ranges import Range, intersect
 from elaswave.base.tensor_blocks import Scalars
 from elaswave.config import Config, Numerics
 from elaswave.core.collective_backend import gather_rows
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.execution.gradients import StageGradients
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.open_step import OpenStep
 from elaswave.engines.pipeline.vote import Vote
 from elaswave.run import event_fields
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import scales
 from elaswave.state.zero.schema import FRESH
-
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import PipelineEngine
-
 
 NAMED_MAX = 3  # parameters that an event names
 STAYS_EXACT = (
@@ -31,129 +30,122 @@ def first_scales(config: Config) -> scales.Scales:
     return scales.FIRST_COMPACT if config.training.numerics is Numerics.COMPACT else scales.FIRST
 
 
-def adopt_scales(engine: "PipelineEngine", scalars: Scalars) -> scales.Scales:
+def adopt_scales(member: Member, gradients: StageGradients, scalars: Scalars) -> scales.Scales:
     """Return the scales of a restored state, and give this worker's sums the width that its training began with."""
-    member = engine.member
     restored = first_scales(member.config) if scalars.get(FRESH) else scales.Scales.from_scalars(scalars)
     if member.config.training.numerics is Numerics.COMPACT:
-        engine.stage.gradients.set_numerics(Numerics.COMPACT if restored.is_compact else Numerics.EXACT)
+        gradients.set_numerics(Numerics.COMPACT if restored.is_compact else Numerics.EXACT)
         warning = scales.coarse_sums_warning(member.config.micro_batches) if restored.is_compact else STAYS_EXACT
         if warning and member.index == 0 and not member.has_committed_step:
             tell_warning(member.recorder, warning)
     return restored
 
 
-def encode_fit(engine: "PipelineEngine") -> Sequence[int] | np.ndarray:
-    """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
-    config = engine.member.config
-    if config.training.numerics is Numerics.FAST:
-        return ()
-    bound = engine.open_step.scales.bound(config.micro_batches)
-    encode = scales.encode_shifts if engine.open_step.scales.is_compact else scales.encode
-    return encode(engine.stage.gradients.largest_magnitudes, _exponents(engine), bound, _num_parameters(engine))
+class Rescaler:
+    """Reads the scales of the open step's sums, and finds other ones if its gradients don't fit."""
 
+    def __init__(self, member: Member, stage: Stage, open_step: OpenStep) -> None:
+        self._member = member
+        self._stage = stage
+        self._open_step = open_step
 
-def needs_rescaling(engine: "PipelineEngine", vote: Vote) -> bool:
-    """Return whether the step must be computed again, as gradients did not fit the range of their fixed-point sums."""
-    if not vote.fit:
-        return False
-    if engine.open_step.scales.is_compact:
-        shifts = scales.decode_shifts(vote.fit).values()
-        too_large = min(shifts, default=0) < scales.FITTING_SHIFTS[0]
-        too_small = max(shifts, default=0) > scales.FITTING_SHIFTS[-1]
-    else:
-        too_large, too_small = scales.decode(vote.fit, _exponents(engine), squared=_sums_squares(engine))
-    return scales.computes_again(too_large, too_small, engine.open_step.scales.changes, engine.member.step + 1)
+    def encode_fit(self) -> Sequence[int] | np.ndarray:
+        """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
+        config = self._member.config
+        if config.training.numerics is Numerics.FAST:
+            return ()
+        bound = self._open_step.scales.bound(config.micro_batches)
+        encode = scales.encode_shifts if self._open_step.scales.is_compact else scales.encode
+        return encode(self._stage.gradients.largest_magnitudes, self._exponents(), bound, self._num_parameters())
 
+    def needs_rescaling(self, vote: Vote) -> bool:
+        """Return whether the step must be computed again, as gradients did not fit their fixed-point sums."""
+        if not vote.fit:
+            return False
+        if self._open_step.scales.is_compact:
+            shifts = scales.decode_shifts(vote.fit).values()
+            too_large = min(shifts, default=0) < scales.FITTING_SHIFTS[0]
+            too_small = max(shifts, default=0) > scales.FITTING_SHIFTS[-1]
+        else:
+            too_large, too_small = scales.decode(vote.fit, self._exponents(), squared=self._sums_squares())
+        return scales.computes_again(too_large, too_small, self._open_step.scales.changes, self._member.step + 1)
 
-def scales_after(engine: "PipelineEngine", vote: Vote) -> scales.Scales:
-    """Return the scales of the step after the open one, whose gradients have fitted in this vote."""
-    present = engine.open_step.scales
-    if not present.is_compact:
-        return present
-    return present.shifted(scales.decode_shifts(vote.fit), squared=_sums_squares(engine))
+    def scales_after(self, vote: Vote) -> scales.Scales:
+        """Return the scales of the step after the open one, whose gradients have fitted in this vote."""
+        present = self._open_step.scales
+        if not present.is_compact:
+            return present
+        return present.shifted(scales.decode_shifts(vote.fit), squared=self._sums_squares())
 
+    def agree_on_scales(self) -> scales.Scales:
+        """Agree on fixed-point scales that the gradients fit, for computing the step again. Collective.
 
-def rescale_and_compute_again(engine: "PipelineEngine") -> None:
-    """Agree on fixed-point scales that the gradients fit, and compute this worker's part of the step again.
+        If a member is lost meanwhile, members that have the new scales by then share them in the recovery.
+        """
+        member = self._member
+        open_step = self._open_step
+        largest = self._stage.gradients.largest_magnitudes
+        # A "top" is the exponent of the power of two just above a parameter's largest gradient.
+        own_top_exponents = [scales.top_of(largest.get(index, 0.0)) for index in range(self._num_parameters())]
+        top_exponents = [max(column) for column in zip(*gather_rows(member.world(), own_top_exponents), strict=True)]
+        bound = open_step.scales.bound(member.config.micro_batches)
+        new_scales = open_step.scales.changed(top_exponents, bound, squared=self._sums_squares())
+        is_expected = new_scales.is_compact and not self._exponents()  # compact sums take their first scales this way
+        if member.world().rank == 0 and not is_expected:
+            self._report_rescaling(new_scales, top_exponents)
+        return new_scales
 
-    If a member is lost meanwhile, members that have the new scales by then share them in the recovery.
-    """
-    member = engine.member
-    open_step = engine.open_step
-    largest = engine.stage.gradients.largest_magnitudes
-    # A "top" is the exponent of the power of two just above a parameter's largest gradient.
-    own_top_exponents = [scales.top_of(largest.get(index, 0.0)) for index in range(_num_parameters(engine))]
-    top_exponents = [max(column) for column in zip(*gather_rows(member.world(), own_top_exponents), strict=True)]
-    bound = open_step.scales.bound(member.config.micro_batches)
-    new_scales = open_step.scales.changed(top_exponents, bound, squared=_sums_squares(engine))
-    is_expected = new_scales.is_compact and not _exponents(engine)  # compact sums take their first scales this way
-    if member.world().rank == 0 and not is_expected:
-        _report_rescaling(engine, new_scales, top_exponents)
-    open_step.close()
-    open_step.scales = new_scales
-    engine.set_tasks(engine.plan.tasks)
-    open_step.begin(engine.stage)
-    engine.model_handle.forward_backward(open_step.micro_batches)
+    def _report_rescaling(self, new_scales: scales.Scales, top_exponents: Sequence[int]) -> None:
+        """Record the event that a step is computed again, with the parameters whose fixed-point scale changes.
 
+        `top_exponents` has, per parameter, the exponent of the power of two just above its largest gradient.
+        """
+        old = self._exponents()
+        new = new_scales.of(squared=self._sums_squares())
+        changed = [index for index in range(len(top_exponents)) if old.get(index, 0) != new.get(index, 0)]
+        names = [self._stage.layers.parameter_table.parameters[index].name for index in changed]
+        listed = ", ".join(names[:NAMED_MAX])
+        if len(names) > NAMED_MAX:
+            listed += f", {len(names) - NAMED_MAX} more"
+        highest = max((2.0 ** top_exponents[index] for index in changed), default=0.0)
+        self._member.recorder.emit(
+            event_fields.Scales,
+            step=self._member.step + 1,
+            epoch=self._member.entered_epoch,
+            parameters=names,
+            changes=new_scales.changes,
+            message=f"computed again, as gradients of up to {highest:.2g} overflowed their fixed-point range: {listed}",
+        )
 
-def _report_rescaling(engine: "PipelineEngine", new_scales: scales.Scales, top_exponents: Sequence[int]) -> None:
-    """Record the event that a step is computed again, with the parameters whose fixed-point scale changes.
+    def common_exponent(self) -> int:
+        """Return the lowest exponent among the scales of all parameters in the open step."""
+        return self._open_step.scales.common(self._num_parameters(), squared=self._sums_squares())
 
-    `top_exponents` has, per parameter, the exponent of the power of two just above its largest gradient.
-    """
-    old = _exponents(engine)
-    new = new_scales.of(squared=_sums_squares(engine))
-    changed = [index for index in range(len(top_exponents)) if old.get(index, 0) != new.get(index, 0)]
-    names = [engine.stage.layers.parameter_table.parameters[index].name for index in changed]
-    listed = ", ".join(names[:NAMED_MAX])
-    if len(names) > NAMED_MAX:
-        listed += f", {len(names) - NAMED_MAX} more"
-    highest = max((2.0 ** top_exponents[index] for index in changed), default=0.0)
-    engine.member.recorder.emit(
-        event_fields.Scales,
-        step=engine.member.step + 1,
-        epoch=engine.member.entered_epoch,
-        parameters=names,
-        changes=new_scales.changes,
-        message=f"computed again, as gradients of up to {highest:.2g} overflowed their fixed-point range: {listed}",
-    )
+    def scales_in_shard(self, ranges: Sequence[Range]) -> list[tuple[int, int, int]]:
+        """Return the scales that turn a shard's fixed-point sums into floats, as (start, stop, exponent) in the shard.
 
+        The list is empty if the sums have 64 bits and all scales are 1.
+        """
+        exponents = self._exponents()
+        is_compact = self._open_step.scales.is_compact
+        if not (exponents or is_compact):
+            return []
+        bounds = [(parameter.start, parameter.stop) for parameter in self._stage.layers.parameter_table.parameters]
+        stops = [stop for _, stop in bounds]
+        pieces = list[tuple[int, int, int]]()
+        offset = 0
+        for start, stop in intersect(ranges, bounds):
+            pieces.append((offset, offset + stop - start, exponents.get(bisect_right(stops, start), 0)))
+            offset += stop - start
+        return pieces if is_compact or any(exponent for *_, exponent in pieces) else []
 
-def common_exponent(engine: "PipelineEngine") -> int:
-    """Return the lowest exponent among the scales of all parameters in the open step."""
-    return engine.open_step.scales.common(_num_parameters(engine), squared=_sums_squares(engine))
+    def _sums_squares(self) -> bool:
+        """Return whether the uncommitted step sums squared gradients, as EWC needs, in place of gradients."""
+        return self._stage.sums_squares(self._member.step + 1)
 
+    def _exponents(self) -> scales.Exponents:
+        """Return the exponents of the fixed-point scales with which the uncommitted step sums, by parameter."""
+        return self._open_step.scales.of(squared=self._sums_squares())
 
-def scales_in_shard(engine: "PipelineEngine") -> list[tuple[int, int, int]]:
-    """Return the scales that turn this shard's fixed-point sums into floats, as (start, stop, exponent) in the shard.
-
-    The list is empty if the sums have 64 bits and all scales are 1.
-    """
-    exponents = _exponents(engine)
-    is_compact = engine.open_step.scales.is_compact
-    if not (exponents or is_compact):
-        return []
-    shards = engine.shards
-    bounds = [(parameter.start, parameter.stop) for parameter in engine.stage.layers.parameter_table.parameters]
-    stops = [stop for _, stop in bounds]
-    pieces = list[tuple[int, int, int]]()
-    offset = 0
-    for start, stop in intersect(shards.layout.ranges(shards.index), bounds):
-        pieces.append((offset, offset + stop - start, exponents.get(bisect_right(stops, start), 0)))
-        offset += stop - start
-    return pieces if is_compact or any(exponent for *_, exponent in pieces) else []
-
-
-def _sums_squares(engine: "PipelineEngine") -> bool:
-    """Return whether the uncommitted step sums squared gradients, as EWC needs, in place of gradients."""
-    return engine.stage.sums_squares(engine.member.step + 1)
-
-
-def _exponents(engine: "PipelineEngine") -> scales.Exponents:
-    """Return the exponents of the fixed-point scales with which the uncommitted step sums, by parameter."""
-    return engine.open_step.scales.of(squared=_sums_squares(engine))
-
-
-def _num_parameters(engine: "PipelineEngine") -> int:
-    return len(engine.stage.layers.parameter_table.parameters)
+    def _num_parameters(self) -> int:
+        return len(self._stage.layers.parameter_table.parameters)

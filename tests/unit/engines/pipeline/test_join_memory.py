@@ -37,11 +37,7 @@ class Joiner:
         monkeypatch.setattr(join_memory, "tell_warning", lambda _, message: self.lines.append(message))
         settings = {"parallelism": {"stages": 2}, "snapshot": {"copies": 1}}
         config = from_mapping(settings | {"elasticity": {"wait_for_workers_s": wait_s}})
-        self.engine = SimpleNamespace(
-            member=SimpleNamespace(config=config, client=self, device_kind="cpu", recorder=None),
-            stage=SimpleNamespace(layers=SimpleNamespace(profile=lambda: PROFILE, num_layers=2)),
-            optimizer_handle=SimpleNamespace(schema=SimpleNamespace(element_bytes=12)),
-        )
+        self.member = SimpleNamespace(config=config, client=self, device_kind="cpu", recorder=None)
 
     def ask_preview(self, deadline):
         return Preview(view=self.view, open_ranks=(0, 1))
@@ -52,7 +48,8 @@ class Joiner:
         raise DeadlineExceeded
 
     def await_room(self):
-        join_memory.await_room(self.engine, self)
+        layers = SimpleNamespace(profile=lambda: PROFILE, num_layers=2)
+        join_memory.await_room(self.member, self, layers, SimpleNamespace(element_bytes=12))
         return self.pauses
 
 

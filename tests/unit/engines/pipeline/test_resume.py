@@ -38,7 +38,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
     job.set_tasks = job.tasks_set.append
     job.member = job
     job.set_step = lambda step: setattr(job, "step", step)
-    job.step_phases = SimpleNamespace(result=lambda version, digest: (version, digest))
+    job.result = lambda version, digest: (version, digest)
     return job
 
 

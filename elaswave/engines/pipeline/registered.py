@@ -1,0 +1,43 @@
+"""What the engine needs of the model and the optimizer that a script has registered.
+
+`handles` and `optimizer_handle` have the objects themselves. They call the engine, so it can't import them.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+from elaswave.engines.pipeline.execution.gradient_stand_ins import GradientStandIns
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.state.zero.schema import UpdateRule
+
+
+class RegisteredModel(Protocol):
+    """The part of a `ModelHandle` that is called from below."""
+
+    stage: Stage
+    description: Mapping[str, Any]
+    stand_ins: GradientStandIns
+
+    def forward_backward(self, micro_batches: Sequence[int]) -> float: ...
+
+    def collect(self) -> None: ...
+
+    def hand_back(self) -> None: ...
+
+    def dismiss(self) -> None: ...
+
+
+class RegisteredOptimizer(Protocol):
+    """The part of an `OptimizerHandle` that is called from below."""
+
+    rule: UpdateRule
+    measures: Callable[[int], bool] | None
+
+    @property
+    def model(self) -> RegisteredModel: ...
+
+    def rates(self, step: int) -> tuple[float, ...]: ...
+
+    def settings(self) -> dict[str, str]: ...
+
+    def inherit_clipping(self, clip_norm: float) -> bool: ...
