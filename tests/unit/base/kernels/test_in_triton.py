@@ -31,6 +31,11 @@ for dtype in (torch.int8, torch.float64):
     spans = [(0, 100, 2000), (3, 90, 7)]
     how = [some, some], in_torch.Weighing(dtype=dtype, spans=spans, table=table, blocks=[table[:2], table[5:6]])
     assert torch.equal(in_triton.weigh(*how), in_torch.weigh(*how))
+from elaswave.state import philox, philox_in_triton
+keys = torch.tensor([0, -1, 3**39])
+for size, threshold in ((1, 65536), (2049, 58982), (30, 0)):
+    assert torch.equal(philox_in_triton.masks(keys, size, threshold), philox._in_torch(keys, size, threshold))
+assert philox._draw_for(CPU) is philox_in_triton.masks
 """
 COMPILED = """
 import triton
@@ -67,6 +72,11 @@ for kernel, types, fixed in (
         assert "fma" not in made.asm["ptx"]  # it would round once where the host rounds twice
         assert not any(inexact in made.asm["ptx"] for inexact in (".approx", "div.full", ".ftz"))
         assert made.asm["cubin"]
+from elaswave.state import philox_in_triton
+types = {"keys": "*i64", "out": "*i1", "size": "i32", "threshold": "i32", "COUNTERS": "constexpr"}
+source = ASTSource(fn=philox_in_triton._draw, signature=types, constexprs={"COUNTERS": philox_in_triton.COUNTERS})
+for architecture in (75, 80, 90):
+    assert triton.compile(source, target=GPUTarget("cuda", architecture, 32)).asm["cubin"]
 """
 AUTOTUNED = """
 import itertools, torch, triton, triton.language as tl
