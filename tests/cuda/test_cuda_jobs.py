@@ -34,7 +34,7 @@ def train(folder, name, case, **options):
     script = HERE / SCRIPTS.get(kind, "frameworks_script.py")
     if kind in ("trainer", "trl"):
         save_model(folder)
-    options.setdefault("imports", IMPORTS.get(kind, ()))
+    options.setdefault("imports", TRANSFORMERS if "llama" in case else IMPORTS.get(kind, ()))
     return run_job(folder / "-".join([name, *case.split()]), [script, *case.split()], **options)
 
 
@@ -82,9 +82,12 @@ def test_lightning_logs_a_step_once_whose_snapshot_has_not_arrived(mishap, folde
     assert (run.folder / "logs/metrics.csv").read_text() == (expected.folder / "logs/metrics.csv").read_text()
 
 
-def test_the_stages_of_a_pipeline_move_between_gpus(folder):
-    run = train(folder, "killed", "pipeline 2", kill_at=KILL_AT, spares=1)
-    run.check_same_bits(healthy(folder, "pipeline 1"))
+@pytest.mark.parametrize("model", ["gpt", "llama"])
+def test_the_stages_of_a_pipeline_move_between_gpus(model, folder):
+    """The Llama has packed documents, a tied embedding, and dropout by the GPU's generator."""
+    option = " llama" * (model == "llama")
+    run = train(folder, "killed", f"pipeline 2{option}", kill_at=KILL_AT, spares=1)
+    run.check_same_bits(healthy(folder, f"pipeline 1{option}"))
     assert run.gpus_used == [0, 1, 1]
     assert run.workers_at_end == 2
 

@@ -54,6 +54,7 @@ JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "trainer": ("a Trainer of transformers that evaluates before and while it trains", (4,)),
     "zero": ("the same Trainer with a config of DeepSpeed ZeRO-3", (4,)),
     "layers": ("layers", (12,)),
+    "llama": ("a pipeline of two stages with a Llama of transformers and packed documents", (12,)),
 }
 """By kind of job: a description of what it trains, and the steps in which its second worker is killed."""
 PARTS = (
@@ -65,6 +66,7 @@ PARTS = (
     "sleep",
     "frozen",
     "layers",
+    "llama",
     "trainer",
     "zero",
     "script",
@@ -214,7 +216,7 @@ class Checks:
     def _run_job_with_kills(self, kind: str) -> None:
         """Train a job in which workers are killed, and check its bits, its collective backend and its use of GPUs."""
         name, kills = JOBS[kind]
-        if kind in TRAINERS and importlib.util.find_spec("transformers") is None:
+        if kind in (*TRAINERS, "llama") and importlib.util.find_spec("transformers") is None:
             self.result.notes.append(f"left out: {name}, as transformers is not installed")
             return
         reference = self._reference(kind)

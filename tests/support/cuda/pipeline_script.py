@@ -1,8 +1,9 @@
-"""A small GPT with the engine for pipelines: `pipeline_script.py pipeline STAGES`."""
+"""A small GPT or Llama with the engine for pipelines: `pipeline_script.py pipeline STAGES [llama]`."""
 
 import sys
 
 from support.cuda import course
+from support.pretrained_script import make_model, make_samples
 
 import elaswave as ew
 from elaswave.config import from_mapping
@@ -20,7 +21,11 @@ config = from_mapping(
     }
 )
 with ew.join(config) as job:
-    model = job.pipeline(build_model(config.model, 0), build_dataset(config))
+    if "llama" in sys.argv:
+        llama = make_model("llama", num_hidden_layers=2, attention_dropout=0.1)
+        model = job.pipeline(llama, make_samples(40, packed=True))
+    else:
+        model = job.pipeline(build_model(config.model, 0), build_dataset(config))
     optimizer = job.shard(optimizer_maker(config.optimizer), model)
     for attempt in job.attempts():
         with attempt:

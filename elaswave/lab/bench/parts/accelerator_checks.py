@@ -9,6 +9,7 @@ The parts check the following. With one GPU, the workers share it, and gloo take
 - `bits`: training twice is bitwise identical; Triton's kernels match torch's; padded attention needs little memory.
 - `loop`, `layers`, `sharded`, `trainer`, `zero`: workers are killed, also while NCCL connects: nobody hangs, results
   are identical, NCCL is used again, and a replacement takes the right GPU.
+- `llama`: the same for two stages of a model of transformers, with packed documents and dropout.
 - `backward`: the same for a kill in a backward pass of 1,500 launches, and with 95 % of the memory in use.
 - `sleep`: NCCL waits for a worker that sleeps 35 s.
 - `script`: `cudnn.benchmark` and a matrix product before `elaswave.join` change no result.
@@ -44,7 +45,7 @@ from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator import device_group
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Spans
-from elaswave.config import Collectives, Config, Numerics, from_mapping
+from elaswave.config import Collectives, Config, Numerics, Parallelism, from_mapping
 from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
@@ -324,6 +325,19 @@ def _pipeline_steps(config: Config, job: Job) -> Iterator[Any]:
     return pipeline_steps(job, model, job.shard(optimizer_maker(config.optimizer), model))
 
 
+def _llama_steps(config: Config, job: Job) -> Iterator[Any]:
+    """Train a tiny Llama in a pipeline, with two documents in every third sample, and yield after each attempt."""
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2}
+    llama = LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=4, attention_dropout=0.1))
+    tokens = torch.arange(32)
+    samples: Any = [{"input_ids": (tokens * n) % 64, "position_ids": tokens % (32 if n % 3 else 20)} for n in range(64)]
+    model = job.pipeline(llama, samples)
+    return pipeline_steps(job, model, job.shard(optimizer_maker(config.optimizer), model))
+
+
 def learning(steps: int = 60) -> dict[str, list[float]]:
     """Train a small model with exact and with compact gradient sums, and return each step's loss for both."""
     losses = dict[str, list[float]]()
@@ -462,8 +476,12 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
         for joined in _typical_script_steps(config):
             wait_for_replacements(joined)
     else:
+        if kind == "llama":
+            config = config.model_copy(update={"parallelism": Parallelism(stages=min(2, workers))})
         with ew.join(config) as joined:
-            for _ in (_pipeline_steps if kind == "layers" else _custom_loop_steps)(config, joined):
+            for _ in {"layers": _pipeline_steps, "llama": _llama_steps, "loop": _custom_loop_steps}[kind](
+                config, joined
+            ):
                 wait_for_replacements(joined)
     device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else devices.CPU
     serial = devices.serial(device)
