@@ -186,17 +186,19 @@ def model_states(folder: Path) -> dict[str, Any]:
 
 
 def settings_of(folder: Path) -> list[dict[str, Any]]:
-    """Return the settings of the optimizer's parameter groups, such as the learning rate.
-
-    They are unpickled like `model_states`.
-    """
-    groups = torch.load(folder / OPTIMIZER_FILE, map_location="cpu", weights_only=False)["param_groups"]
+    """Return the settings of the optimizer's parameter groups, such as the learning rate."""
+    groups = _optimizer_settings(folder)["param_groups"]
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]
 
 
 def clip_norm_of(folder: Path) -> float:
-    """Return the norm at which the run of a universal checkpoint clipped, or 0; it is unpickled like `model_states`."""
-    return float(torch.load(folder / OPTIMIZER_FILE, map_location="cpu", weights_only=False).get("clip_grad") or 0.0)
+    """Return the norm at which the run of a universal checkpoint clipped, or 0."""
+    return float(_optimizer_settings(folder).get("clip_grad") or 0.0)
+
+
+def _optimizer_settings(folder: Path) -> dict[str, Any]:
+    """Read what a universal checkpoint has of its optimizer beside tensors; it is unpickled like `model_states`."""
+    return torch.load(folder / OPTIMIZER_FILE, map_location="cpu", weights_only=False)
 
 
 def _kind_and_name(key: str) -> tuple[str, str]:

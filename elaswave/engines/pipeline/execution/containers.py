@@ -6,12 +6,13 @@ names classes, but never causes an import: a worker finds them among those that 
 
 import dataclasses
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 
+from elaswave.base.heap import with_subclasses
 from elaswave.errors import ConfigError
 
 Nesting = Any
@@ -87,15 +88,7 @@ def _find_class(name: str) -> type:
     """Return the container class of this name, from all classes that exist in this process."""
     qualified_name = name.split(":")[1:2]
     # The newest first: `dataclass(slots=True)` leaves an older class of the same name behind.
-    for kind in reversed([*_subclasses(object, set())]):
+    for kind in reversed([*with_subclasses([object])]):
         if [kind.__qualname__] == qualified_name and _is_container(kind) and _name_of(kind) == name:
             return _classes_by_name.setdefault(name, kind)
     raise ConfigError("model", name, "the next stage doesn't know this class; define it outside of forward")
-
-
-def _subclasses(kind: type, seen: set[int]) -> Iterator[type]:
-    for subclass in type.__subclasses__(kind):
-        if id(subclass) not in seen:
-            seen.add(id(subclass))
-            yield subclass
-            yield from _subclasses(subclass, seen)

@@ -135,8 +135,9 @@ class TrialPass:
 
     def _check_kept_tensors(self) -> None:
         """Refuse, or warn of, tensors with a graph that have outlived the pass."""
-        if self._kept_nodes():
-            gc.collect()  # they may be garbage in a cycle
+        if not self._kept_nodes():
+            return
+        gc.collect()  # they may be garbage in a cycle
         kept = sorted((self._position_of(node), node._sequence_nr() in self._used) for node in self._kept_nodes())
         if unused := [position for position, is_used in kept if not is_used]:
             why = "keeps a tensor with a gradient, such as an auxiliary loss, in a list, a hook or an attribute"

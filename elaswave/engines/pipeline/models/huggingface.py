@@ -1,6 +1,7 @@
 """The causal language model of `transformers` that `model.path` names; a worker builds only its own layers."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -51,14 +52,21 @@ def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
 
 def check_document_masking(config: Model) -> None:
     """Raise ConfigError unless `position_ids` keep packed documents apart in a narrow copy of the model."""
-    with silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
-        torch.default_generator.manual_seed(0)  # all workers must come to the same verdict
+    with _same_on_all_workers():
         with torch.device("meta"):
             model = import_transformers().AutoModelForCausalLM.from_config(read_config(config), dtype=torch.float32)
         compared = narrow_copy(model)
         if compared is None or not separates_documents(compared[0]):
             why = f"leave it out: position_ids were not seen to keep documents apart in {type(model).__name__}"
             raise ConfigError("data.document_masking", True, why)
+
+
+@contextmanager
+def _same_on_all_workers() -> Generator[None]:
+    """Build narrow copies on the host, in silence and with fixed weights, so that all workers come to one verdict."""
+    with silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(0)
+        yield
 
 
 class CausalLM(CutLM, CorrectedModel):
@@ -137,8 +145,7 @@ class CausalLM(CutLM, CorrectedModel):
 
     def _compared_cut(self) -> PartNames:
         """Return the best cut with which a narrow copy of the model computes what it does whole."""
-        with silenced(), torch.random.fork_rng(devices=[]), torch.device("cpu"):
-            torch.default_generator.manual_seed(0)  # all workers must come to the same cut
+        with _same_on_all_workers():
             compared = narrow_copy(self._meta_model)
             if compared is None:
                 why = "was not compared with its layers, as no small copy of it runs; a script's job.pipeline does that"
