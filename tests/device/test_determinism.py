@@ -13,6 +13,9 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.base.clock import SYSTEM
 from elaswave.core.joining import SoloClient
+from elaswave.engines.pipeline.build import optimizer_maker
+from elaswave.engines.pipeline.data.dataset import build_dataset
+from elaswave.engines.pipeline.models.build import build_model
 from elaswave.job import loop_of
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.state.numerics import threads
@@ -105,6 +108,45 @@ def test_a_stored_run_keeps_its_attention(stored, release, kernels, tmp_path: Pa
         resumed = train(loaded=torch.load(tmp_path / "own.pt"))
     assert torch.equal(resumed, weights)
     assert torch.equal(train(), weights) == bool(release)
+
+
+def train_pipeline(*settings):
+    """The digests of a GPT's steps, by step."""
+    sizes = [
+        "--model.layers=1",
+        "--model.width=8",
+        "--model.heads=2",
+        "--model.sequence_length=4",
+        "--training.steps=4",
+    ]
+    config = ew.load_config(None, ["--run.progress=false", "--training.train_batch_size=2", *sizes, *settings])
+    digests = {}
+
+    class Digests:
+        def on_step_committed(self, event):
+            digests[event["step"]] = event["digest"]
+
+    with ew.join(config, callbacks=[Digests()]) as job:
+        model = job.pipeline(build_model(config.model, 0), build_dataset(config))
+        optimizer = job.shard(optimizer_maker(config.optimizer), model)
+        for attempt in job.attempts():
+            with attempt:
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+    return digests
+
+
+@pytest.mark.parametrize(("release", "name"), [(None, "FA2"), ("3.0.0", "FA3")])
+def test_a_pipeline_takes_the_fast_kernel_and_a_stored_one_keeps_its_own(release, name, kernels, tmp_path, capfd):
+    kernels.release = release
+    digests = train_pipeline(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2")
+    assert kernels.calls[-6:] == [name] * 6
+    assert registry.current_flash_attention_impl() is None
+    for kernels.release in ("3.0.0", None):
+        is_gone = bool(release and not kernels.release)
+        resumed = train_pipeline(f"--checkpoint.resume={tmp_path / 'step-00000002'}", "--checkpoint.save_last=false")
+        assert (resumed[4] != digests[4]) == is_gone
+        assert ("has computed its attention with FA3" in capfd.readouterr().err) == is_gone
 
 
 def test_flash_attention_4_is_the_second_choice_on_hopper_and_a_run_keeps_it(kernels, tmp_path: Path):

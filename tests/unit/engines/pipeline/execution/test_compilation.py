@@ -144,3 +144,28 @@ def test_a_compiler_that_fails_is_told_before_the_training(monkeypatch):
         job.pipeline(
             [nn.Linear(WIDTH, WIDTH)], torch.utils.data.TensorDataset(*torch.ones(2, 16, WIDTH)), loss=nn.MSELoss()
         )
+
+
+def test_a_pass_that_compiles_late_gets_the_longest_timeout(monkeypatch):
+    class Longer(torch.utils.data.Dataset):
+        def __len__(self):
+            return 8
+
+        def __getitem__(self, index):
+            return (torch.ones(2 + (job.member.step >= 3), WIDTH),) * 2
+
+    settings = ["--training.compile=true", "--training.steps=4", "--training.train_batch_size=2"]
+    limits_s = {}  # by the steps before, the last one of a forward pass
+
+    def report(step, point, limit_s):
+        limits_s.update({step: limit_s} if point == "forward" else {})
+
+    with ew.join(ew.load_config(None, [*settings, "--elasticity.hang_factor=0.001"])) as job:
+        monkeypatch.setattr(job.member.client, "report_progress", report)
+        model = job.pipeline([nn.Linear(WIDTH, WIDTH)], Longer(), loss=nn.MSELoss())
+        optimizer = job.shard(partial(torch.optim.SGD, lr=0.1), model)
+        for attempt in job.attempts():
+            with attempt:
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+    assert limits_s[2] < limits_s[3] == limits_s[0]
