@@ -5,21 +5,25 @@ built-in transport, which has authenticated them. Sums are of integers, so they 
 built-in transport.
 
 A gloo group can't be repaired or interrupted, so the survivors of a failure abandon it without waiting for its timeout.
-An operation of gloo that all workers have begun may take 30 s, and then counts as an error of the group.
 `elaswave bench communicator` compares gloo with the built-in transport, on one machine only.
 
 NCCL's reductions overlap with the backward pass; for 16-bit parameters the all-gather follows that pass. A step that a
-failure or an error of the group interrupts is finished over the links. These variables matter for NCCL:
+failure or an error of the group interrupts is finished over the built-in transport.
+
+## Limits (GPUs and memory): Settings of NCCL and gloo
+
+These variables matter for NCCL:
 
 - `TORCH_NCCL_USE_COMM_NONBLOCKING=0` makes groups blocking. A group that loses a worker while it connects then can't be
-  given up. After `FORMING_MAX` of these, the job stays on the links.
+  given up. After four of these, the job stays on the built-in transport.
 - `NCCL_RUNTIME_CONNECT` is 0 by default, so that groups connect in the background. With TRL's generation servers it is
   1, as vLLM must have the same value.
 - `TORCH_NCCL_ASYNC_ERROR_HANDLING` holds only for the script's own groups. The job's groups use 0, so that an error
   ends no worker.
 - An empty `NCCL_ALGO` allows NVLS, which torch 2.16 excludes in deterministic mode.
 
-gloo listens at the same address as the links.
+gloo listens at the same address as the built-in transport. An operation of gloo that all workers have begun may take
+30 s, and then counts as an error of the group.
 """
 
 import base64

@@ -61,7 +61,7 @@ class Elasticity(Section):
     heartbeat_s: Seconds = 0.2
     """Interval between heartbeats."""
     suspicion_s: Seconds = 2.0
-    """A worker or node that is silent for this long counts as dead (the lease)."""
+    """A worker or node that is silent for this long counts as dead."""
     hang_factor: Annotated[float, Field(ge=0)] = 10.0
     """Replace a worker that blocks others without progress for this many step times; 0 disables. Work of unknown
     duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/troubleshooting.md."""

@@ -4,6 +4,8 @@ That is the mean over samples of the squared gradient. A measurement is a traini
 leaves squares in place of gradients, and no optimizer steps. So the job shares out the samples, sums exactly, and
 survives failures as in any loop. Each step adds its part to the importances, which are all the state that there is.
 
+## Limits (your own loop): Measuring importances for EWC
+
 `Fisher(model, names)` has only `measure` and `importances`, for penalties of a script's own. Frozen weights are
 measured if `names` lists them. Gradients in float16, a sample with a NaN gradient, and a weight that two reentrant
 checkpoints share raise an error.

@@ -130,7 +130,7 @@ class Fault(Section):
     micro_batch: int | None = Field(default=None, ge=0)
     """Act only in the forward or backward pass of this micro-batch."""
     spare_by: int | None = Field(default=None, ge=1)
-    """Wait until a spare can replace the victim, but not beyond this step; only without a `phase`."""
+    """Wait until a standby can replace the victim, but not beyond this step; only without a `phase`."""
     until: int | None = Field(default=None, ge=1)
     """Last step in which the fault may happen or, for `slow` and `wrong`, that it lasts."""
     newcomer: bool = False

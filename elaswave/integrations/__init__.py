@@ -44,6 +44,8 @@ For Lightning:
   model, and before and after `fit`, unless the script names the strategy `elaswave`.
 - If the ranks differ in a monitored value, any can stop the training, and a checkpoint needs all to improve.
 
+## Limits (frameworks): Toolkits that have been tried
+
 Six toolkits were chosen before their code was read, and run with tiny models on two CPU workers. "Elastic" means that a
 replacement of the killed main worker joined, and that the job finished.
 

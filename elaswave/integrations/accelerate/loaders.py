@@ -1,16 +1,16 @@
 """The loaders that `prepare` returns: what Accelerate makes for the script's rank, with the job's iteration.
 
-Such a loader has Accelerate's class, and attributes such as `batch_sampler` and `total_batch_size`.
-Its iteration loads from the loader that the script has given to `prepare`. `skip_first_batches` works as a method and
-as a function. `next(iter(loader))` gives this rank's first batch, and begins no step; a standby waits there for its
-rank.
+## Limits (frameworks): Prepared loaders
 
-A pickle or a deep copy is the framework's own loader for this rank, and doesn't belong to the job. A loader that is
-given to `prepare` loses its class, as under torchrun. After `load_state` with `use_stateful_dataloader`, the run goes
-on with the next epoch, unless the script calls `skip_first_batches`.
+A prepared loader has Accelerate's class, `DataLoaderShard` or `DataLoaderDispatcher`, and attributes such as
+`batch_sampler` and `total_batch_size`. Its iteration loads from the loader that the script has given to `prepare`.
+`skip_first_batches` works as a method and as a function. `next(iter(loader))` gives this rank's first batch, and begins
+no step; a standby waits there for its rank.
 
-The class is `DataLoaderShard` or `DataLoaderDispatcher`. A copy can't train, and keeps its rank's share when the job
-shrinks.
+A pickle or a deep copy is the framework's own loader for this rank, and doesn't belong to the job: it can't train, and
+keeps its rank's share when the job shrinks. A loader that is given to `prepare` loses its class, as under torchrun.
+After `load_state` with `use_stateful_dataloader`, the run goes on with the next epoch, unless the script calls
+`skip_first_batches`.
 """
 
 import copy

@@ -2,6 +2,8 @@
 
 The recipe sees one data-parallel rank, whose batches the job shares out.
 
+## Limits (frameworks that shard): Results of NeMo Automodel
+
 Steps have the samples of plain Automodel, except that none is dropped to fit the number of ranks. Results differ by
 rounding and by random numbers, such as LoRA's first weights. The routers' biases are updated from the whole step, and
 their auxiliary loss counts alike in each batch. But a batch has consecutive samples here, while plain Automodel deals

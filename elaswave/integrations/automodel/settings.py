@@ -1,5 +1,7 @@
 """What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers.
 
+## Limits (frameworks that shard): Options of NeMo Automodel
+
 Other releases, other recipes, and subclasses of the recipe, as for distillation, fall back to restarts. So do:
 
 - pipeline and context parallelism, Megatron FSDP, DDP, asynchronous tensor parallelism, and `ep_size` with `tp_size`;
@@ -7,7 +9,9 @@ Other releases, other recipes, and subclasses of the recipe, as for distillation
   with a model that shards some weights by itself, as DeepSeek V4.1 does;
 - CUDA graphs, MagiAttention, and optimizers that are not of `torch.optim`;
 - models with random weights, iterable data, and Megatron's data sets;
-- the keys in `FEATURES`, and another `preemption_signal` than SIGTERM.
+- `fp8.enabled`, `qat.enabled`, `quantization`, `model.backend.te_fp8`, `domain_mixture`, `embedding_row_repair`,
+  `prewarm`, `moe_metrics.enabled`, `tool_call_eval.run_on_fsdp2`, `step_scheduler.start_step` and `start_epoch`,
+  `distributed.moe.mp_policy` and `lm_head_precision`, and another `preemption_signal` than SIGTERM.
 """
 
 from collections.abc import Iterator

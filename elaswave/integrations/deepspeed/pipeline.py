@@ -2,6 +2,8 @@
 
 Parameters keep their DeepSpeed names, so each can load the other's checkpoints.
 
+## Limits (pipelines): Layers of a `PipelineModule`
+
 Two of DeepSpeed's results depend on its partition. Here they are those of a single stage, wherever the layers are cut:
 
 - All uses of a tied module share all its parameters. Across its stages, DeepSpeed shares only `tied_weight_attr`, which

@@ -1,8 +1,11 @@
 """Decides whether each rank does only its own part of some work, as with `split_between_processes`.
 
-Once the training has begun, the workers meet to decide that. If a rank fails in its part, the part is done again in a
-batch, in an unsharded training of Accelerate, and in a step of a sharded model. Anywhere else a warning names the line.
-A gather then repeats other ranks' values with a warning, and after the training it raises an error.
+## Limits (frameworks): Work that the ranks divide
+
+Once the training has begun, the workers meet to divide work, as with `split_between_processes`. If a rank fails in its
+part, the part is done again in a batch, in an unsharded training of Accelerate, and in a step of a sharded model.
+Anywhere else a warning names the line. A gather then repeats other ranks' values with a warning, and after the training
+it raises an error.
 
 One rank may loop alone over a Trainer's evaluation loader. If a rank fails in such a loop, a step of a sharded model is
 repeated, and in any other training the replacement runs its part. Outside of a training, the result lacks that rank's

@@ -3,6 +3,8 @@
 Each function returns the values of the workers that are there, by rank; None if this process only follows the others,
 and can't know what they got. Nothing is pickled.
 
+## Limits (frameworks): Collectives outside of batches
+
 Where the job waits for a replacement, a collective has all ranks. Elsewhere a value stands in for a missing rank's:
 
 - Between two batches of a step, as after `backward` with accumulation: the worker's own, and so for every other rank.

@@ -2,8 +2,10 @@
 
 Scripts derive seeds from the time, or from the number of their log folders.
 
-If the script gave another seed to `seed_everything` or `TrainingArguments`, a message names both. That needs a run
-folder that the nodes share. The new worker's setup has still drawn with its own seed:
+## Limits (replacements): A new worker with another seed
+
+If a new worker's script gave another seed to `seed_everything` or `TrainingArguments` than the job's, a message names
+both. That needs a run folder that the nodes share. The new worker's setup has still drawn with its own seed:
 
 - Weights and buffers are replaced by the job's.
 - If it has drawn the training data, the worker is refused, and the others go on. If they need a new main worker, the

@@ -1,5 +1,7 @@
 """Decides how a job reads a training loader that its framework doesn't divide, so that each rank has its own.
 
+## Limits (frameworks): When each rank has its own loader
+
 Each rank has its own loader:
 
 - with the Trainer, if `get_train_dataloader` returns one that it has not prepared, has changed since, or has given a

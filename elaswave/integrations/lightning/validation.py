@@ -1,5 +1,7 @@
 """The loaders of Lightning's validation and test, one for each rank, as DDP makes them.
 
+## Limits (frameworks): Lightning's validation, test and prediction
+
 A loader with the script's own `DistributedSampler` is used as it was made, also in a replacement. Its class need not
 accept a sampler.
 

@@ -1,5 +1,7 @@
 """Accelerate's `ParallelismConfig` with tensor or context parallelism: its mesh, and what scripts see of both.
 
+## Limits (frameworks that shard): Options of tensor and context parallelism
+
 The ranks of a group get the same batches. Losses, counts of tokens, collectives and evaluations are those of torchrun,
 so `compute_metrics` gets each row once from every rank of a group. The mesh always has the dimension `dp_shard`. Where
 a worker gets all batches of an evaluation, `maybe_context_parallel` leaves their sequences whole.

@@ -1,9 +1,12 @@
 """The sharding that a DeepSpeed config asks for (pure).
 
 Stage 0 replicates everything. Stages 1 and 2 shard master weights, gradients and optimizer state, and keep the whole
-weights in a plain module, whose forward pass needs no other worker. Stage 3 also shards the weights, by FSDP2. Batch
-sizes, clipping, and the `params` of optimizer and scheduler must agree with a Trainer's arguments, as transformers
-demands. With stages 1 and 2:
+weights in a plain module, whose forward pass needs no other worker. Stage 3 also shards the weights, by FSDP2.
+
+## Limits (frameworks that shard): ZeRO stages 1 and 2
+
+Batch sizes, clipping, and the `params` of optimizer and scheduler must agree with a Trainer's arguments, as
+transformers demands. With stages 1 and 2:
 
 - Gradients are reduced in buckets during the backward pass. Weights are gathered after the optimizer's step.
 - What all workers change in the weights between batches is kept. DeepSpeed overwrites that in its next step.

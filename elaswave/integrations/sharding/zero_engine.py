@@ -1,5 +1,7 @@
 """What scripts ask of DeepSpeed's engine, and of their framework about it. The frameworks themselves see none.
 
+## Limits (frameworks that shard): What a script sees of DeepSpeed's engine
+
 `distributed_type`, `state.deepspeed_plugin`, `is_deepspeed_enabled` and `is_deepspeed_zero3_enabled()` answer the
 script's own code as with DeepSpeed. The last two do so from `train()` on, and with a Trainer all four do.
 

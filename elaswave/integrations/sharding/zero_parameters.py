@@ -3,6 +3,8 @@
 DeepSpeed's own functions run; they find here the attributes that its engine would have set. These belong to the classes
 of parameters, so copies and pickles don't get them.
 
+## Limits (frameworks that shard): DeepSpeed's functions for parameters
+
 Until `train()` or `prepare`, the model is unsharded. `torch.save` of a partitioned weight writes an empty tensor, as
 with DeepSpeed, and warns.
 

@@ -3,6 +3,8 @@
 Their number is fixed for a run, whatever its workers. Batch `n` comes from loader `n % loaders`, and a worker opens
 only the loaders of its batches. So the samples and the checkpoints are those of torchtitan with as many ranks.
 
+## Limits (frameworks that shard): Data of torchtitan
+
 The loaders' states are shared every 8 steps, so after a failure another worker continues reading. A loader with a very
 large state gets a warning, and reads more data again. At the end of finite data, torchtitan's loader may drop the rest
 of its last document when it resumes. With `validator.steps = -1`, a validation takes all batches of each loader.

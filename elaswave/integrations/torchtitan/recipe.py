@@ -1,5 +1,7 @@
 """What becomes of a torchtitan config: what is refused, and what is replaced.
 
+## Limits (frameworks that shard): Options of torchtitan
+
 Other releases, and torchtitan's further trainers, as for Flux, fall back to restarts. So do:
 
 - pipeline parallelism;

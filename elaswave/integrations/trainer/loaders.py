@@ -1,5 +1,7 @@
 """Prepares a Trainer's loaders: the script holds that of its rank, and the job reads the batches of all ranks.
 
+## Limits (frameworks): Your own loop over a Trainer's loaders
+
 For the script's own loop, `get_eval_dataloader()`, `get_test_dataloader()` and a callback's `eval_dataloader` give each
 rank its batches of a map-style dataset. So does a loader that the script gives to `trainer.accelerator.prepare` before
 the first training run. Every worker gets all batches, and sees a single process:

@@ -4,6 +4,8 @@ A checkpoint has the Trainer's own files, but in place of `optimizer.pt` a folde
 of the model and the optimizer. Unsharded weights are gathered one at a time, and wait in temporary files for
 `save_pretrained`.
 
+## Limits (frameworks that shard): A Trainer's sharded checkpoints
+
 Shards are written in the background, unless a callback uses the checkpoint at once. If a worker fails meanwhile, the
 next step is saved instead, without a call of `on_save`. Until then, a resume takes the previous checkpoint, and warns.
 The folder leaves out frozen weights, so a resume with other frozen weights raises an error.

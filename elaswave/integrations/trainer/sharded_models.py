@@ -1,5 +1,7 @@
 """A Trainer's models on the sharded engine.
 
+## Limits (frameworks that shard): A Trainer's further models and tensors
+
 Reference models and teachers are sharded too, if they are attributes of the Trainer. 4-bit weights are sharded, unless
 bf16 would convert their `bnb_4bit_quant_storage`. An average of a worker's local shards would not survive resharding,
 so it is refused after step 2. Tensors that callbacks hold reach new workers, and up to 16 MB of them are restored when

@@ -4,14 +4,16 @@ A spare or a new worker repeats what the other workers have done before: their `
 `open("log.csv", "w")`, their `torch.save` of weights that it doesn't have yet. It is sandboxed until it takes part.
 `base/kernels/seal.c` does the work, below Python, so that it holds for libraries in C and for child programs, too.
 
-`entry` decides which workers enter it. The core reaches it only through `launch/worker/sandbox_hooks.py`.
+`entry` decides which workers enter it, and `descriptors` what becomes of open files. The core reaches it only through
+`launch/worker/sandbox_hooks.py`.
 
 Imports no torch, as a script may set variables before it does so.
+
+## Limits (replacements): What the write sandbox covers
 
 A sandboxed process removes and renames nothing. It writes to temporary stand-ins, which it can read back but not list.
 Some writes are real: those to the run folder, to the process's temporary files, and to the caches of Triton, Inductor,
 torch's extensions, CUDA and the Hub. Before the training, missing files such as downloads are really written, too.
-`descriptors` says what becomes of open files.
 
 The sandbox doesn't cover:
 

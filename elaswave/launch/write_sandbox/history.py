@@ -8,8 +8,10 @@ From then on it needs those files, as scripts load what the main worker has save
 A script may also name its output folder by those that exist. So a new worker misses a folder that a setup has made as
 the first workers in its role have, until it comes to make that itself. See `base/kernels/file_history.c`.
 
-This holds for standbys, for workers that the job restarts from its own checkpoint, and for each training of a script.
-The setup of a new worker finds:
+## Limits (replacements): Files that a new worker's setup finds
+
+A script's *setup* is its code before a training. In a standby, a replacement, or a worker that the job restarts from
+its own checkpoint, it finds:
 
 - the real file, if it was written before the training or by another program, or is one of the job's own checkpoints;
 - nothing, if the training has created it or renamed it into place; also in listings and for `get_last_checkpoint`;

@@ -1,7 +1,9 @@
 """The order of an epoch: the sample indices of its batches, the same on every worker.
 
-An epoch is listed whole when it begins, so what the script changes in its sampler counts from the next one on. That of
-a sampler without end, or with billions of samples, is read piece by piece.
+## Limits (your own loop): Samplers
+
+An epoch is listed whole when it begins, so what the script changes in its sampler counts from the next one on. The
+epoch of a sampler without end, or with billions of samples, is read piece by piece.
 
 `shuffle=True` and a framework's seedable sampler take 4 bytes per sample. Other samplers take 8, are stored in
 checkpoints, and are read once more when a worker joins. A sampler counts as endless if it has over 16 million samples,

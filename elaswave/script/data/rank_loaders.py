@@ -3,6 +3,8 @@
 A worker reads only the loaders of the ranks whose batches it computes. When it takes over a rank, it makes that rank's
 loader, and brings it to the present batch.
 
+## Limits (frameworks): Rules for a rank's own loader
+
 A script falls back at its start in these cases:
 
 - It has stored its rank earlier, so that the workers make different loaders for rank 0.
@@ -12,10 +14,10 @@ A script falls back at its start in these cases:
 If the loaders have no length, unequal numbers of batches show only at the epoch's end. Samples that the script's own
 sampler repeats to fill an epoch count, as under torchrun.
 
-A framework calls the loader's `set_epoch`, or that of its `sampler`. A loader that a survivor
-makes lacks what hooks have changed in the first one, and a count of its own iterations. The survivor warns if that
-shows in the epoch's first batch. A replacement warns if the loader continues one iterator from epoch to epoch, as that
-of uni2ts does; it begins that iterator anew, as a resume under torchrun would.
+The framework calls the loader's `set_epoch`, or that of its `sampler`. A loader that a survivor makes lacks what hooks
+have changed in the first one, and a count of its own iterations. The survivor warns if that shows in the epoch's first
+batch. A replacement warns if the loader continues one iterator from epoch to epoch, as that of uni2ts does; it begins
+that iterator anew, as a resume under torchrun would.
 
 A subclass with its own `__iter__` is read from the start of the epoch, as every batch comes from that method. Its
 loader processes start anew in each epoch.

@@ -1,5 +1,7 @@
 """Batches of iterable data by number: what `sharded_stream` and `whole_stream` have in common.
 
+## Limits (your own loop): What a worker reads of a stream
+
 What a worker reads depends on the data:
 
 - Of a sharded stream of `datasets`, with `map`, `filter` and column operations, a worker reads only the shards of its

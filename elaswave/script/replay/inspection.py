@@ -6,6 +6,10 @@ and the few steps in which the script has made objects or hooks.
 
 An inspection covers all that the script can reach. The structure is its objects, aliases, functions and hooks.
 
+## Limits (replacements): Steps that a replay can't skip
+
+Healthy workers scan the script's variables between steps, in *inspections*. A replay skips the steps that these allow:
+
 - Steps that change only values are skipped: numbers, strings, tensors, arrays, random generators, lists and dicts of
   these, the count of `enumerate` or tqdm, a `range` around `next`. What only the main worker changes doesn't count.
 - If a step makes or changes an object once, the steps between the two inspections around it are replayed: a hook, a

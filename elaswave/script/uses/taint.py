@@ -3,6 +3,8 @@
 Whatever is computed from the result, or under a condition on it, is tainted. It may be logged, be kept in variables
 that no other code sees, and pass through functions whose source shows the same. Every other use is an escape.
 
+## Limits (replacements): What counts as logging a result
+
 Logging is a call of `print`, `logging`, `json`, `csv`, a file, tqdm, TensorBoard, W&B, MLflow, Comet, Trackio, or the
 `log` of a framework. A module's `self.log` counts unless a scheduler, `EarlyStopping` or a hook of the script
 reads that metric. The script may also return the result, and keep it in lists, dicts or meters that no other function

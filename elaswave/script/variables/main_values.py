@@ -3,9 +3,11 @@
 Between two steps, the main worker tells the others what it has changed since the script asked who it is, and all that
 it has changed in callbacks. Of that, each keeps what it hasn't changed itself, and sets it when it takes over.
 
-These are numbers, strings, lists, dicts, tensors and arrays, in variables or in attributes of the script's own objects.
-Of a growing list, only the new entries are sent. If the main worker fails between the end of its work and that moment,
-the changes of that step are lost.
+## Limits (replacements): Values of the main worker
+
+The next main worker gets numbers, strings, lists, dicts, tensors and arrays, in variables or in attributes of the
+script's own objects. Of a growing list, only the new entries are sent. If the main worker fails between the end of its
+work and the next step, the changes of that step are lost.
 
 The limits are 256 KB for a tensor, 1 MB for a step's changes, and 32 MB in all. Beyond them, the largest values start
 over after a failure. A warning names a value that is too large when it first changes. A variable to which each step

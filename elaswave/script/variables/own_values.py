@@ -1,8 +1,10 @@
 """A rank's own variables: captured a few times in each step, so that its replacement can go on with them.
 
-These are numbers, strings, tensors and arrays, also within lists, dicts and objects. A library's plain object, such as
-a meter, counts like one of the script's own. So do the local variables of an installed toolkit that runs the loop, and
-the attributes of its trainer object.
+## Limits (replacements): Variables that a replacement doesn't get
+
+A rank's replacement gets its numbers, strings, tensors and arrays, also within lists, dicts and objects. A library's
+plain object, such as a meter, counts like one of the script's own. So do the local variables of an installed toolkit
+that runs the loop, and the attributes of its trainer object.
 
 A replacement names a library's object that was not copied if its attributes have changed; a change within its state in
 C is not seen. A large module that only this rank has starts over with its counters.

@@ -8,6 +8,8 @@ Where folders can't be renamed, `uploads` writes in place, and only a folder wit
 Several trainings may use one folder, one after another. So every checkpoint has the name of the run that wrote it, and
 the newest is the one with the largest step of the run that began last.
 
+## Limits (checkpoints): A framework's save that is interrupted
+
 A framework's save that fails raises an error, as under torchrun; the Trainer's shards are the exception. If all workers
 are killed during a framework's save:
 

@@ -1,5 +1,7 @@
 """Finds out by trying what the storage of a folder can do. Mounted buckets lack much of what disks have.
 
+## Limits (checkpoints): Mounted buckets
+
 - gcsfuse on a flat bucket and Mountpoint for S3 can't rename folders, and rclone and s3fs only file by file. There a
   checkpoint is written under its final name, as in an object store, and is complete once it has its `elaswave.json`.
   Where files can't be renamed either, `kept.pt` is copied once.

@@ -1,9 +1,12 @@
 """The route of a batch from a prepared loader to the script's loop, and whether a repeated batch leaves a trace on it.
 
-A route is safe if each part of it is one of these. Anything else may count the batches where they can't be restored.
+## Limits (replacements): What may wrap a prepared loader
+
+A job can shrink only if its batches reach the loop by a *safe* route, each part of which is one of these. Anything else
+may count the batches where they can't be restored.
 
 - At its end, a `for` statement.
-- Generators that pass batches on with `yield from`, or with a `for` that `generator_loops` accepts.
+- Generators that pass batches on with `yield from`, or with a simple `for`.
 - `map` over one source, and `itertools.chain`: they keep nothing of a batch.
 - `enumerate`, if its count can be set.
 

@@ -2,6 +2,8 @@
 
 Ranks with their own workers always do. Elsewhere, a script that imports its adapter gets all batches, as documented.
 
+## Limits (frameworks): Evaluations with Accelerate and Fabric
+
 A replacement begins an interrupted evaluation again. In the less common places, a failure has these effects:
 
 - Before the first training loop, on one node: collectives pass through the run folder. The others wait at the next one,

@@ -3,7 +3,9 @@
 A save begins with `optimizer.state_dict()`, or with a `torch.save` of the weights. It has ended when one file has both
 the weights and the optimizer's state, or when the next step is taken.
 
-The fingerprint is a digest of about 64 values of each parameter. Not seen are saves of other ranks alone, and weights
+## Limits (scripts that restart): What the check after a restart misses
+
+The check compares a digest of about 64 values of each parameter. Not seen are saves of other ranks alone, and weights
 that are saved without the optimizer and as copies, or with safetensors. A `state_dict()` that stays in memory, or an
 asynchronous save that never ended, counts as a checkpoint.
 

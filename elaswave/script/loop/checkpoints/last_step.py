@@ -6,8 +6,10 @@ lines again. A healthy job writes no checkpoint for that.
 It keeps the script's variables as the training has left them. If a framework then loads other weights, as for
 `ckpt_path="best"`, two workers also keep the trained ones in host memory.
 
-Lightning's hooks at the last epoch's end, or a scheduler's step after the last loop, may count twice. Work under
-`is_last_process` is never repeated after the training. The job can't restart:
+## Limits (replacements): Restarts after the training
+
+After a restart from the last step, Lightning's hooks at the last epoch's end, or a scheduler's step after the last
+loop, may count twice. Work under `is_last_process` is never repeated after the training. The job can't restart:
 
 - if no replacement is coming, or the training has stopped early before a step's batches;
 - if the weights have changed since, as by `load_best_model_at_end`, or the script has dropped its trainer;

@@ -6,11 +6,6 @@ with the reports of the pass, so nothing of a step counts before they have been 
 A checked step needs no extra memory. The script sees the extra batch only in `enumerate(step)` and in what it prints or
 writes. `step.once` gives that batch the same answers if all hosts share the run folder.
 
-These batches are never checked: those of streams that a script's own loop reads in lanes; those of the ranks' own
-loaders; those of a model-parallel group whose experts see several batches; and those of a loop over a prepared loader
-that call a collective. While each rank of an unedited script has a worker, a check needs `elasticity.recheck`, except
-in a new worker's first step in a framework's loop. With a prepared loader, a check repeats the loop's body.
-
 In a checked step each worker computes one more batch. A new worker costs only one: another worker repeats its batch, in
 the next step if that worker fails. With FSDP2 in a script's own loop on CPUs, the others send their shards meanwhile.
 On GPUs, under frameworks, with tensor parallelism or for several new workers, all workers of a sharded model compute.
@@ -21,6 +16,14 @@ A standby that repeats the interrupted step of a script's own sharded loop costs
 a batch of that step. Workers keep a digest of the exact gradient sums of their first batches, and the repeated step
 must give the same. Otherwise all compute one more batch, before the optimizer runs. The digest reads a worker's shard
 of the sums once in every step. It needs exact numerics, and all trained parameters to be sharded.
+
+## Limits (checks): Batches that are never checked
+
+These batches are never checked: those of streams that a script's own loop reads by groups of shards; those of the
+ranks' own loaders; those of a model-parallel group whose experts see several batches; and those of a loop over a
+prepared loader that call a collective. While each rank of an unedited script has a worker, a check needs
+`elasticity.recheck`, except in a new worker's first step in a framework's loop. With a prepared loader, a check repeats
+the loop's body.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,10 @@
 """Keeps a collective that lacks a rank from affecting the training, as through a scheduler or an early stop.
 
-A value can stand in for the missing one if the script only logs the result, or if the ranks have never differed there.
-Otherwise the job needs all its ranks, and saves and ends if it can't have them.
+## Limits (replacements): Values that stand in for a missing rank's
+
+In a collective outside of batches, another rank's value can stand in for a missing one if the script only logs the
+result, or if the ranks have never differed there. Otherwise the job needs all its ranks, and saves and ends if it can't
+have them.
 
 The ranks are compared at calls 1, 2, 4 and so on, which synchronizes the GPU, and the survivors at every call. If the
 ranks had not yet differed in a collective, as in the first epoch, the job shrinks until it comes there, and saves then.

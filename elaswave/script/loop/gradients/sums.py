@@ -6,6 +6,8 @@ Each worker checks its first batch in steps 1, 2, 4, 8 and so on, unless it is t
 changes to the script's variables are undone, so only `enumerate(step)`, output and files show that batch twice. On a
 GPU, the job first warns, and `checks.data_flow` then tells carried state from a kernel's noise.
 
+## Limits (your own loop): CUDA graphs and compact sums
+
 A CUDA graph that writes to the `.grad` of its capture raises an error. After each replay of the graph, the script must
 set `.grad` to clones of these tensors.
 

@@ -5,8 +5,11 @@ survivors wait before it, and once all ranks are back, each worker takes the var
 Where the script can't be set back to that point, all workers restart from it.
 
 The variables of the safe point count together with the step's snapshot. A library's plain objects are restored like the
-script's own, and a message names one that can't be. A restart loses no step and changes no bit. These failures need
-one:
+script's own, and a message names one that can't be.
+
+## Limits (replacements): Restarts of a framework's sharded model
+
+A restart loses no step and changes no bit. These failures need one:
 
 - In a step of a loop that can't shrink, such as `range` with `next`; in a step that has advanced another iterator; or
   in one after which the script leaves its loop. If no replacement comes, the job ends with the command that resumes.

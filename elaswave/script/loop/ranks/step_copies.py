@@ -1,10 +1,14 @@
 """Copies of a step's gradients and weights, for a replacement that repeats the lines after `backward`.
 
 The survivors may have clipped and dropped the gradients by then, and updated the weights. Large copies cost memory, so
-they are made only once a rank has computed a value of its own between `backward` and the update.
+they are made only where the script has shown a need.
 
-That is so with a prepared loader. A framework's loop makes only small copies, and only for a script with a
-hook before the update. Sparse gradients are not copied. Without a copy, the replacement has this in that one step:
+## Limits (replacements): Gradients and weights in the interrupted step
+
+A replacement that repeats the lines after `backward` needs a copy of that step's gradients and weights. With a prepared
+loader, large copies are made once a rank has computed a value of its own between `backward` and the update. The loops
+of the Trainer and Lightning make only small copies, and only for a script with a hook before the update. Sparse
+gradients are not copied. Without a copy, the replacement has this in that one step:
 
 - The norm from a framework's call that clips the gradients: the true one, which the survivors have logged,
   unless only the failed rank makes that call.

@@ -3,10 +3,12 @@
 A replay must not ask for it at all. So the journal has samples: for each line of the script that calls `step.once`, the
 results of the first batch that has come there.
 
-A result may have up to 1 GiB, and the script gets a copy without gradients. Of a sample above 1 MB, a replay gets zeros
-of the same shapes. `work` runs once for each call in each pass. Until its result is stored, it may run again if its
-worker dies, or if another worker checks the batch; the first stored result counts. A checkpoint holds the position in
-the prompts, so answers that aren't trained yet are asked for again.
+## Limits (your own loop): Results of `step.once`
+
+A result of `step.once(work)` may have up to 1 GiB, and the script gets a copy without gradients. For a result above
+1 MB, a replay gets zeros of the same shapes. `work` runs once for each call in each pass. Until its result is stored,
+it may run again if its worker dies, or if another worker checks the batch; the first stored result counts. A checkpoint
+holds the position in the prompts, so answers that aren't trained yet are asked for again.
 
 To generate beside the training, a script lets its loader ask K batches ahead:
 `DataLoader(prompts, collate_fn=ask, num_workers=1, prefetch_factor=K)`, with `step.once(lambda: batch)`. A replay then

@@ -1,8 +1,10 @@
 """Pauses a step between its rounds, where a framework's loop calls hooks. A round has one batch of each rank.
 
-A framework's loop always has the substeps of one rank, so a hook such as `on_substep_end` runs equally often on every
-worker. In a smaller job, a worker computes several batches of some rounds before that hook, and `.grad` there has the
-sum of all its batches so far.
+## Limits (replacements): Hooks in a job that has shrunk
+
+A *round* is one batch of each rank. A framework's loop always has the substeps of one rank, so a hook such as
+`on_substep_end` runs equally often on every worker. In a job that has shrunk, a worker computes several batches of some
+rounds before that hook, and `.grad` there has the sum of all its batches so far.
 
 In a job that shrinks, a worker may compute a batch when the hooks after its round have already run. That batch still
 sees its own round: `sync_gradients`, `num_input_tokens_seen`, and the script's variables that only those hooks change.
