@@ -26,7 +26,7 @@ ANY_OF_ONLY = $$(echo '$(filter-out *,$(ONLY))' | sed -E 's/[, ]+/ or /g')
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/models/.*/' elaswave .venv/lib || true
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-jobs test-slow constraints lint docs mutants matrix toolkits clusters automodel cuda bench gpu clean
+.PHONY: help demo check test test-jobs test-slow compat constraints lint docs mutants matrix toolkits clusters automodel cuda bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -45,6 +45,9 @@ test-jobs: .venv/.stamp-dev .venv/.stamp-triton  ## run the other tests of CI: k
 
 test-slow: .venv/.stamp-dev .venv/.stamp-triton  ## run what CI leaves out; in four parts; PART=3 picks one, MARK=trl one adapter or engine
 	@for part in $(PART); do $(PYTEST) -n 3 --max-jobs 460 -m 'slow and ($(MARK))' --ignore tests/cuda --part $$part/4 $(DRAW:%=--draw=%) || [ $$? = 5 ] || failed=1; done; exit $${failed:-0}
+
+compat: .venv/.stamp-dev  ## check that programs and stored runs of earlier releases keep working
+	@tests/compat/run
 
 lint: .venv/.stamp-dev  ## check style, types and layers
 	@$(BIN)/ruff check .

@@ -1,0 +1,232 @@
+"""Checks that the runs and checkpoints of earlier releases still open, and resume with the same bits.
+
+    .venv/bin/python tests/compat/stored/resume.py  # of the environment to be tested; a minute
+    ... resume.py --make                               # makes run/ and expected.json anew, with that environment
+    ... resume.py --make-loop NAME                     # makes NAME/ and NAME.json anew, one of LOOPS
+    ... resume.py --only NAME                          # goes on from that one alone
+
+Goes on from the checkpoint of step 8 in run/ with three workers instead of two, and compares the digest of step 12 with
+the one that the stored run ended with. Kernels that depend on the processor are turned off, so that the bits do not.
+Should they differ all the same, the whole job is run anew from its first step: when that has other bits than the stored
+run already at step 8, it is torch or the processor that computes otherwise, and the losses are compared instead.
+Exit status: 0 as promised, 1 not.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+ANYWHERE = {
+    "ATEN_CPU_CAPABILITY": "default",
+    "MKL_CBWR": "COMPATIBLE",
+    "ONEDNN_MAX_CPU_ISA": "SSE41",
+    "OPENBLAS_CORETYPE": "Nehalem",
+    "NO_COLOR": "1",
+}
+
+
+def elaswave(place, *words, **variables):
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("ELASWAVE_")} | ANYWHERE | variables
+    done = subprocess.run(
+        [str(Path(sys.executable).parent / "elaswave"), *words],
+        cwd=place,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=400,
+    )
+    if done.returncode:
+        output = done.stdout[-1500:] + done.stderr[-1500:]
+        print(f"BROKEN  elaswave {' '.join(words)} ended with {done.returncode}:\n{output}")
+        raise SystemExit(1)
+    return done.stdout
+
+
+def newest(place):
+    return json.loads(elaswave(place, "report", "latest", "--json"))
+
+
+LOOPS = {
+    "loop": "own_loop.py",
+    "loop_31420480": "own_loop.py",
+    "sharded_31420480": "own_sharded.py",
+    "changing_e2133e52": "changing_loop.py",
+    "accelerate_e2133e52": "plain_accelerate.py",
+    "changing_f44ed1ab": "changing_loop.py",
+    "trainer_f44ed1ab": "sharded_trainer.py",
+    "tensor_parallel_df8a589d": "own_tensor_parallel.py",
+    "zero_df8a589d": "zero_trainer.py",
+    "ranks_ef0e3bf3": "ranks_accelerate.py",
+    "lightning_d437bbdf": "ranks_lightning.py",
+    "pipeline_1e123c04": "own_pipeline.py",
+    "documents_1e123c04": "documents/job.toml",
+}
+"""Stored checkpoints of step 6, and the scripts that made them; `loop` is of 29bf59d."""
+UNEDITED = {"plain_accelerate.py", "ranks_accelerate.py", "ranks_lightning.py"}
+"""Scripts that take no settings: these go before the script's name, and a step stays that of two workers."""
+TRAINERS = {"sharded_trainer.py", "zero_trainer.py"}
+"""These save by themselves, and take their checkpoint as an argument."""
+WORKERS = {"own_tensor_parallel.py": 4, "ranks_accelerate.py": 2, "ranks_lightning.py": 2}
+"""How many workers go on from a checkpoint, where three can't, or would not be the same ranks."""
+
+
+def folder_of(name):
+    return "checkpoint-6" if LOOPS[name] in TRAINERS else "step-00000006"
+
+
+def run_script(place, script, *settings, workers=2):
+    """Run a script, and return what it printed; or a config, and return its last loss and digest."""
+    if script.endswith(".toml"):
+        shutil.copytree((HERE / script).parent, place / Path(script).parent, dirs_exist_ok=True)
+        elaswave(place, "launch", script, "--workers", str(workers), *settings)
+        report = newest(place)
+        return {
+            "last": report["steps"]["last"],
+            "loss": report["steps"]["final_loss"],
+            "bits": report["digest"]["final"],
+        }
+    shutil.copy(HERE / script, place)
+    if script in TRAINERS:
+        resumed = [setting.partition("=")[2] for setting in settings if setting.startswith("--checkpoint.resume=")]
+        told = elaswave(place, "run", "--workers", str(workers), script, *resumed, ELASWAVE_WORKERS="2")
+    elif script in UNEDITED:
+        told = elaswave(place, "run", "--workers", str(workers), *settings, script, ELASWAVE_WORKERS="2")
+    else:
+        told = elaswave(place, "run", "--workers", str(workers), script, *settings)
+    lines = [line[line.index("{") :] for line in told.splitlines() if '{"first"' in line]
+    if not lines:
+        print(f"BROKEN  {script} {' '.join(settings)} has ended without printing its result:\n{told[-1500:]}")
+        raise SystemExit(1)
+    found = json.loads(lines[0])
+    del found["first"]  # may be restored from the checkpoint
+    return found
+
+
+def differences(found, expected, tolerance, where=""):
+    """The places at which two results differ; with a tolerance, digests and counts of right answers are left out."""
+    if isinstance(expected, dict) and isinstance(found, dict) and found.keys() == expected.keys():
+        keys = [key for key in expected if not (tolerance and key in ("bits", "right", "rights"))]
+        return [one for key in keys for one in differences(found[key], expected[key], tolerance, f"{where}/{key}")]
+    if isinstance(expected, list) and isinstance(found, list) and len(found) == len(expected):
+        return [
+            one
+            for n, pair in enumerate(zip(found, expected, strict=True))
+            for one in differences(*pair, tolerance, f"{where}/{n}")
+        ]
+    if (
+        isinstance(expected, float)
+        and isinstance(found, float)
+        and abs(found - expected) <= tolerance * (1 + abs(expected))
+    ):
+        return []
+    return [] if found == expected else [f"{where} is {found}, was {expected}"]
+
+
+def goes_on(place, name):
+    """Go on from the checkpoint of step 6 of a loop, with three workers instead of two; returns whether all held."""
+    expected = json.loads((HERE / f"{name}.json").read_text())
+    shutil.copytree(HERE / name, place / name)
+    found = run_script(
+        place, LOOPS[name], f"--checkpoint.resume={name}/{folder_of(name)}", workers=WORKERS.get(LOOPS[name], 3)
+    )
+    went_on = newest(place)["steps"]["number"] == 6 and found["last"] == 12
+    print(f"{'holds ' if went_on else 'BROKEN'}  {name}: its checkpoint of step 6 is gone on from")
+    if found == expected:
+        print(f"holds   {name}: it ends with the same bits")
+        return went_on
+    other = "; ".join(differences(found, expected, 0)[:6])
+    if differences(found, expected, 1e-3):
+        print(f"BROKEN  {name}: another result: {other}")
+        return False
+    if run_script(place, LOOPS[name]) == expected:
+        print(f"BROKEN  {name}: other bits, and a new run has the stored ones, so the resume is at fault: {other}")
+        return False
+    print(f"holds   {name}: other bits, but near, and a new run differs too, so torch or the processor does: {other}")
+    return went_on
+
+
+def make_loop(place, name):
+    told = run_script(place, LOOPS[name], "--checkpoint.every_steps=6", "--checkpoint.folder=saved")
+    (HERE / f"{name}.json").write_text(json.dumps(told, indent=1) + "\n")
+    shutil.rmtree(HERE / name, ignore_errors=True)
+    shutil.copytree(place / "saved" / folder_of(name), HERE / name / folder_of(name))
+    print(f"made {HERE / name}")
+
+
+def make(place):
+    elaswave(place, "launch", "job.toml", "--workers", "2", "--faults", "kill.toml")
+    folder, found = (place / "runs" / "latest").resolve(), newest(place)
+    for spare in ("report.html", "trace.json", "report.json"):  # made from the events at any time
+        (folder / spare).unlink()
+    shutil.rmtree(folder / "logs", ignore_errors=True)
+    shutil.rmtree(folder / "checkpoints" / "step-00000012")  # that of step 8 is to be gone on from
+    shutil.rmtree(HERE / "run", ignore_errors=True)
+    shutil.copytree(folder, HERE / "run")
+    told = {
+        "steps": found["steps"],
+        "recoveries": len(found["recoveries"]),
+        "ok": found["ok"],
+        "samples_lost": found["samples_lost"],
+        "digest": found["digest"]["final"],
+    }
+    (HERE / "expected.json").write_text(json.dumps(told, indent=1) + "\n")
+    print(f"made {HERE / 'run'}: {told['digest']}, {told['recoveries']} recovery")
+
+
+def main():
+    with tempfile.TemporaryDirectory(prefix="stored-") as name:
+        place = Path(name)
+        for file in ("job.toml", "words.txt", "kill.toml"):
+            shutil.copy(HERE / file, place)
+        if "--make" in sys.argv:
+            make(place)
+            return 0
+        if "--make-loop" in sys.argv:
+            make_loop(place, sys.argv[-1])
+            return 0
+        if "--only" in sys.argv:
+            return int(not goes_on(place, sys.argv[-1]))
+        broken = [name for name in LOOPS if not goes_on(place, name)]
+        if broken:
+            return 1
+        expected = json.loads((HERE / "expected.json").read_text())
+        (place / "runs").mkdir(exist_ok=True)
+        shutil.copytree(HERE / "run", place / "runs" / "old")
+        old = json.loads(elaswave(place, "report", "old", "--json"))
+        same = [
+            old["digest"]["final"] == expected["digest"],
+            old["steps"]["losses"] == expected["steps"]["losses"],
+            len(old["recoveries"]) == expected["recoveries"],
+            old["ok"] == expected["ok"],
+        ]
+        print(f"{'holds ' if all(same) else 'BROKEN'}  the events of the stored run tell what they told")
+        elaswave(place, "launch", "job.toml", "--workers", "3", "--checkpoint.resume", "runs/old")
+        found = newest(place)
+        went_on = found["steps"]["number"] == 4 and found["steps"]["last"] == 12
+        print(f"{'holds ' if went_on else 'BROKEN'}  its checkpoint of step 8 is gone on from")
+        if found["digest"]["final"] == expected["digest"]:
+            print(f"holds   the last digest is {expected['digest']}")
+            return int(not (all(same) and went_on))
+        elaswave(place, "launch", "job.toml", "--workers", "2")
+        anew = newest(place)
+        if anew["steps"]["digests"][7] == expected["steps"]["digests"][7]:
+            print(
+                f"BROKEN  the last digest is {found['digest']['final']}, was {expected['digest']}; up to step 8 the "
+                "bits of a new run are those of the stored one, so the resume is at fault"
+            )
+            return 1
+        near = abs(found["steps"]["final_loss"] - expected["steps"]["final_loss"]) < 1e-3
+        print(
+            f"{'holds ' if near else 'BROKEN'}  this torch or processor has other bits from step 1 on; last loss "
+            f"{found['steps']['final_loss']}, was {expected['steps']['final_loss']}"
+        )
+        return int(not (near and all(same) and went_on))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
