@@ -50,6 +50,7 @@ TORCH_INTERNALS = Patch(
         "_forward_pre_hooks, _backward_hooks, _backward_pre_hooks, _forward_hooks_with_kwargs, "
         "_forward_pre_hooks_with_kwargs, _forward_hooks_always_called}",
         "torch.nn.modules.batchnorm:_NormBase",
+        "torch.autograd.profiler:_is_profiler_enabled",
         "torch._dynamo:reset",  # whether these two are imported tells whether a script may compile
         "torch._inductor:compile",
         "torch.optim:Optimizer.{_optimizer_step_pre_hooks, _optimizer_step_post_hooks}",

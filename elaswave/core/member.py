@@ -15,6 +15,7 @@ from elaswave.base import device, device_copies
 from elaswave.base.background_writes import background
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
+from elaswave.base.profiler import profiled
 from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
@@ -403,15 +404,16 @@ class Member:
 
     @contextmanager
     def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Iterator[None]:
-        """Mark a part of a step: it is reported, timed and traced, and faults can hit it."""
+        """Mark a part of a step: it is reported, timed, traced and profiled, and faults can hit it."""
         self.part_fields = fields
         self.reach(part)
         clock = self.recorder.clock
-        step = self.step + 1
+        step = self._step + 1
         start = clock.monotonic()
         t0 = clock.wall()
         try:
-            yield
+            with profiled(part):
+                yield
             if self.slow_down is not None and part in COMPUTING_PARTS:
                 self.slow_down(clock.monotonic() - start)
         finally:
@@ -421,18 +423,19 @@ class Member:
 
     @contextmanager
     def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> Iterator[None]:
-        """Mark a phase of a recovery: it is reported and traced, faults can hit it, and `times` gets its seconds.
+        """Mark a phase of a recovery: it is reported, traced and profiled, and faults can hit it.
 
-        `since` is its start on the monotonic clock, if it has begun before this block.
+        `times` gets its seconds. `since` is its start on the monotonic clock, if it has begun before this block.
         """
         clock = self.recorder.clock
         start = clock.monotonic() if since is None else since
         self.reach(phase)
         try:
-            yield
+            with profiled(phase):
+                yield
         finally:
             duration_s = clock.monotonic() - start
             times[str(phase)] = duration_s
             t1 = clock.wall()
             epoch = self.view.epoch if self.view else 0
-            self.recorder.emit(Span, name=str(phase), t0=t1 - duration_s, t1=t1, step=self.step, epoch=epoch)
+            self.recorder.emit(Span, name=str(phase), t0=t1 - duration_s, t1=t1, step=self._step, epoch=epoch)

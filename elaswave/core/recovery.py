@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import compress
 
 from elaswave.base.clock import Deadline
+from elaswave.base.profiler import profiled
 from elaswave.base.topology import View, all_on_one_machine, lost_between
 from elaswave.communicator.group import GroupSpec
 from elaswave.core.choice import Choice
@@ -64,9 +65,9 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
         if target is None and cause == LOST:
             member.liveness.count_loss(member.step)
         try:
-            target = _enter_view(
-                member, Recovery(before=before, cause=cause), target, interrupted_at, is_intact=is_intact
-            )
+            with profiled("recovery"):
+                recovery = Recovery(before=before, cause=cause)
+                target = _enter_view(member, recovery, target, interrupted_at, is_intact=is_intact)
             if target is None:
                 break
         except PeerLost:

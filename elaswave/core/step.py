@@ -12,6 +12,7 @@ from signal import SIGINT
 from typing import Any, TypeVar
 
 from elaswave.base.background_writes import background
+from elaswave.base.profiler import profiled
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import Reports, exchange
 from elaswave.core import ending
@@ -117,7 +118,8 @@ def commit_step(member: Member) -> None:
     if result is not None:
         record_commit(member, result)
         member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
-        member.engine.secure_step()
+        with profiled(StepPart.SNAPSHOT):
+            member.engine.secure_step()
 
 
 def record_commit(member: Member, result: StepResult) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+from elaswave.base.profiler import profiled
 from elaswave.base.topology import View
 from elaswave.communicator.group import GroupSpec
 from elaswave.config import Config, Denormals
@@ -177,7 +178,8 @@ class Training(Engine):
         member.reach(StepPart.VOTE)
         (loss_bits,) = struct.unpack("<q", struct.pack("<d", self.engine.loss_sum))  # reports hold only integers
         save_status = member.checkpoints.save_report()
-        rows = exchange_reports(member, group, [*save_status, loss_bits, *self.speeds.report(member, step)]).rows
+        with profiled(StepPart.VOTE):
+            rows = exchange_reports(member, group, [*save_status, loss_bits, *self.speeds.report(member, step)]).rows
         member.checkpoints.learn(step, [row[: len(save_status)] for row in rows], informs_user=group.rank == 0)
         reports = [row[len(save_status) :] for row in rows]
         member.reach(StepPart.REDUCE)
@@ -187,16 +189,18 @@ class Training(Engine):
         self._speed_reports = [report[1:] for report in reports]
 
     def update(self) -> None:
-        self.engine.reduce_and_update()
+        with profiled(StepPart.STEP):
+            self.engine.reduce_and_update()
 
     def agree_on_step(self) -> StepResult:
         """Copy the updated state for a recovery, and commit the step by exchanging its digest with all workers."""
         member = self.member
         step = member.step + 1
         member.reach(StepPart.COMMIT)
-        digest = self.state.commit(
-            step, self._loss, step * self._global_batch.train_batch_size, member.entered_view, member.world()
-        )
+        with profiled(StepPart.COMMIT):
+            digest = self.state.commit(
+                step, self._loss, step * self._global_batch.train_batch_size, member.entered_view, member.world()
+            )
         return StepResult(number=step, loss=self._loss, seconds=self._step_age_s(), digest=digest)
 
     def _step_age_s(self) -> float:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base.allocation import release_freed_memory, retain_freed_memory
 from elaswave.base.device import CPU
+from elaswave.base.profiler import profiled
 from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choice, note_dismissal
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
@@ -376,7 +377,8 @@ class Loop:
             self.replayed.commit(self._take_step())
         else:
             self.status.is_behind_loop = self.status.is_left and not is_at_exit
-            commit_step(self.member)
+            with profiled(StepPart.COMMIT):
+                commit_step(self.member)
 
     def _take_step(self) -> Step:
         """Return the step in progress and clear it, as it is about to be committed."""

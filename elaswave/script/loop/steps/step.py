@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.profiler import profiled
 from elaswave.communicator.reports import concatenation
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import successor
@@ -297,8 +298,10 @@ class Step(SharedBatches):
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
                     self._begin_pass_anew(sums)
-                elif Reduction(self._loop, self, self._pass, self._own_collected).run(sums):
-                    return
+                    continue
+                with profiled(StepPart.REDUCE):
+                    if Reduction(self._loop, self, self._pass, self._own_collected).run(sums):
+                        return
             except PeerLost:
                 if not self._loop.engine.recover_in_step():
                     return
