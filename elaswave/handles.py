@@ -178,7 +178,7 @@ class PipelineJob(Handle, PipelineCalls):
         provide_group(member)
 
     def __enter__(self) -> Self:
-        self.member.is_in_with_block = True
+        self.member.enter_with_block()
         return self
 
     def __exit__(

@@ -137,7 +137,7 @@ class Job(PipelineJob, FormerNames):
             return is_main
         if member.view is None or (member.interim_membership is not None and type(member.engine) is Engine):
             return member.starts_as_main
-        if member.lacks_main_setup and not member.has_finished:
+        if member.main_role.is_lacking and not member.has_finished:
             return False  # all restart before the next step
         return member.client.worker_id == (member.view.main or member.view.members[0].worker_id)
 
@@ -156,9 +156,10 @@ class Job(PipelineJob, FormerNames):
 
         member = self.member
         if member.config.elasticity.script_state.is_off:
-            member.body = ScriptEnd(member)
+            member.set_body(ScriptEnd(member))
             return super()._attempt_maker(engine)
-        member.body = body = ScriptBody(engine, self._given)
+        body = ScriptBody(engine, self._given)
+        member.set_body(body)
         return body.make_attempt
 
     # -- a training loop of your own ---------------------------------------------------------------------------

@@ -140,6 +140,10 @@ class Communicator:
     def epoch(self) -> int:
         return self._epoch_watch.epoch
 
+    def call_while_waiting(self, on_wait: Callable[[], None]) -> None:
+        """Have a function called in each round of a wait for other workers."""
+        self.on_wait = on_wait
+
     def attach(self, fd: int, on_readable: Callable[[], None]) -> None:
         """Watch another descriptor in every wait, such as the control channel; `on_readable` may call `interrupt`.
 

@@ -63,6 +63,10 @@ class CheckpointWriter:
         self._interruption = ""  # what the user is told when the next step is saved
         self._failure = 0, ""  # the step of the newest checkpoint that has failed, and what the user was told
 
+    def set_saved_step(self, step: int) -> None:
+        """Set the step of the newest complete checkpoint, which another worker or an earlier run has written."""
+        self.saved_step = step
+
     # -- this worker's part ----------------------------------------------------------------------------------------
 
     def write_now(self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None) -> None:

@@ -95,6 +95,17 @@ class Checkpoints(CheckpointWriter):
         self.script_advice = ""
         self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
 
+    def set_origin(self, folder: Path, step: int) -> None:
+        """Record the checkpoint that the run resumes from."""
+        self.origin = folder
+        self.origin_step = step
+
+    def set_format(self, checkpoint_format: Format) -> None:
+        self.format = checkpoint_format
+
+    def set_script_advice(self, how_to_resume: str) -> None:
+        self.script_advice = how_to_resume
+
     # -- when and where --------------------------------------------------------------------------------------------
 
     @property

@@ -113,8 +113,6 @@ class CollectiveBackend:
     Attributes:
         used: the backend of the last step.
         faults: the record of NCCL's crashes and wrong results.
-        is_all_to_all: returns whether each member of a group will send to every other one; set by the engine.
-        partners_in: returns the ranks of a group with which this member will exchange messages; set by the engine.
     """
 
     def __init__(
@@ -125,7 +123,7 @@ class CollectiveBackend:
         self._communicator = communicator
         self._recorder = recorder
         self.used = Collectives.LINKS
-        self.is_all_to_all: Callable[[Group], bool] = lambda _: False
+        self._is_all_to_all: Callable[[Group], bool] = lambda _: False
         self.partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._unformed: list[Group] = []  # groups whose process groups have not begun to form
@@ -264,6 +262,18 @@ class CollectiveBackend:
                 link.shut_down()  # the nodes answer with a view, in which the step is repeated
             self._await_view(everyone)
         return False
+
+    def set_partners(
+        self, partners_in: Callable[[Group], Sequence[int]], is_all_to_all: Callable[[Group], bool] = lambda _: False
+    ) -> None:
+        """Say which pairs of members a process group must connect while it forms.
+
+        Args:
+            partners_in: returns the ranks of a group with which this member will exchange messages.
+            is_all_to_all: returns whether each member of a group will send to every other one.
+        """
+        self.partners_in = partners_in
+        self._is_all_to_all = is_all_to_all
 
     def note_commit(self) -> None:
         """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end.
@@ -553,7 +563,7 @@ class CollectiveBackend:
         tcp = self._communicator.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         group = self._unformed.pop(0)
-        peers = self.is_all_to_all(group), self.partners_in(group)
+        peers = self._is_all_to_all(group), self.partners_in(group)
         self._groups[group.members] = TorchGroup(group, self._kind, device, host, *peers)
 
     def _fail(self, why: str) -> None:

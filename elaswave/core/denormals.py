@@ -28,11 +28,10 @@ def choose_denormals(member: "Member", before: Denormals) -> None:
         if member.rank == min(member.client.newest_view.ranks()):
             text = "this processor can't flush denormals to zero: a run on one that can has other results"
             tell_error(member.recorder, text)
-    member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": treatment})})
-    if treatment is Denormals.FLUSH and not member.flushes_denormals:
-        # The member turns flushing off at its end, unless it was on before.
-        member.flushes_denormals = not threads.are_flushed()
-        threads.flush(True, member.device)
+    training = training.model_copy(update={"denormals": treatment})
+    member.set_config(member.config.model_copy(update={"training": training}))
+    if treatment is Denormals.FLUSH:
+        member.flush_denormals()
 
 
 def denormals_of(optimizers: Iterable[Any]) -> Denormals:

@@ -61,7 +61,8 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
         _stop_job(member, group)
     elif not replaced:
         leaving = _next_to_leave(member, group, leaving)
-    if not member.has_stopped:  # finish pending checkpoints first: a worker that has left can't report its parts
+    if not member.leaving.has_job_stopped:
+        # Finish pending checkpoints first: a worker that has left can't report its parts.
         engine.wait_saved(timeout_s / 4)  # both waits together take at most half of the time for a stop
         member.checkpoints.finish_all_saves(group, timeout_s / 4)
     group.barrier()
@@ -94,7 +95,7 @@ def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Co
     if len(covered) < len(leaving) and (would_pause or not covered):  # the state can't be handed over
         save_step(member)
         return leaving
-    member.has_deferred_leave = member.client.worker_id in leaving
+    member.leaving.hand_over(is_leaver=member.client.worker_id in leaving)
     return covered
 
 
@@ -113,7 +114,7 @@ def _stop_job(member: Member, group: Group) -> None:
     """
     save_step(member)
     group.barrier()
-    member.has_stopped = True
+    member.leaving.stop_job()
     if group.rank == 0:
         member.checkpoints.drop_older()
         last_step = member.config.training.steps
@@ -129,7 +130,7 @@ def _stop_job(member: Member, group: Group) -> None:
 
 
 def note_departure(member: Member, reason: str) -> None:
-    member.has_left = True
+    member.leaving.depart()
     member.recorder.emit(Left, step=member.step, reason=reason)
 
 
@@ -178,7 +179,7 @@ def note_finished(member: Member, *, is_early: bool) -> None:
     `is_early` says that the script has left its loop before the last step.
     """
     member.ownership.release()
-    member.has_finished = True
+    member.set_finished(True)
     this_worker.has_finished = True
     member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
     if why := member.checkpoints.why_unsaved:
@@ -207,14 +208,14 @@ def leave_loop(member: Member, *, has_lost_member: bool = False) -> None:
     A worker that the job goes on without exits in here, as the code after the loop is for those with the weights.
     """
     with errors_end_worker(member):
-        member.last_step = member.step
-        member.timings.is_loop_left = True
+        member.end_at_this_step()
+        member.timings.note_loop_left()
         member.body.end(has_left=True)
         try:
             if has_lost_member:
                 recover(member)
             while not (member.has_left or (member.body.settle() and finish_together(member))):
-                member.last_step = member.step  # a failure may have rolled back the last step; it is not repeated
+                member.end_at_this_step()  # a failure may have rolled back the last step; it is not repeated
         except Dismissed as dismissed:
             note_dismissal(member, dismissed)
         if member.has_left:
@@ -268,7 +269,7 @@ def errors_end_worker(member: Member) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        member.error_at_loop_exit = error
+        member.defer_error(error)
         exit_report.exit_with(error)
 
 

@@ -15,19 +15,21 @@ FINISHED_TAG = 0x5A05
 
 
 class FinalBarrier:
-    """The barrier after the last step, which also detects members that leave the loop while others continue.
-
-    Attributes:
-        attempted_step: the step that the script is in; 0 outside of an attempt.
-    """
+    """The barrier after the last step, which also detects members that leave the loop while others continue."""
 
     def __init__(self, member: "Member") -> None:
         """Prepare the barrier after the last step, where workers compare step numbers to detect one that left early."""
         self._member = member
-        self.attempted_step = 0
+        self._attempted_step = 0  # the step that the script is in; 0 outside of an attempt
         self._epoch = -1
         # By peer: the buffer for its last step's number, and the pending receive into it.
         self._last_steps: dict[int, tuple[torch.Tensor, PendingMessage]] = {}
+
+    def enter_step(self, step: int) -> None:
+        self._attempted_step = step
+
+    def leave_step(self) -> None:
+        self._attempted_step = 0
 
     def wait_for_all(self) -> None:
         """Tell the others that this member has finished its steps, and wait until all have."""
@@ -43,7 +45,7 @@ class FinalBarrier:
     def check_not_crossed(self, peers: Iterable[str]) -> None:
         """Raise LaunchError if one of the `peers` that this worker waits for in a step has left the loop."""
         member = self._member
-        if self.attempted_step != member.step + 1 or member.view is None:  # this worker is not within a step
+        if self._attempted_step != member.step + 1 or member.view is None:  # this worker is not within a step
             return
         world = member.world()
         for peer, worker_id in enumerate(world.members):

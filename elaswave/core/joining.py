@@ -203,7 +203,7 @@ def take_rank(member: Member) -> None:
         client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline, resumes=resumes)
     else:
         communicator.timeout_s = config.elasticity.collective_timeout_s
-    member.has_committed_step = has_begun(member.run_folder)  # perhaps while this worker waited as a spare
+    member.set_begun(has_begun(member.run_folder))  # perhaps while this worker waited as a spare
     this_worker.has_joined_late |= is_new_member and member.has_committed_step
     view = client.newest_view
     recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())

@@ -111,6 +111,10 @@ class Liveness:
         """Forget the step times, as the worker holds other layers than before, which may have to be compiled."""
         self._steps_s.clear()
 
+    def note_holders(self, worker_ids: tuple[str, ...]) -> None:
+        """Record which members have the state."""
+        self.is_last = worker_ids == (self._client.worker_id,)
+
     def losses_after(self, step: int) -> int:
         """Return how many failures the step after `step` has had so far."""
         return self._losses if step == self._step else 0

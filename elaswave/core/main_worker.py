@@ -27,7 +27,7 @@ def restart_with_main_worker(member: Member) -> None:
     except PeerLost:
         recover(member)
         return
-    member.lacks_main_setup = False
+    member.main_role.go_on_without_setup()
     if member.world().rank == 0:
         successor.request_successor()
         worker_log.warning(successor.WITHOUT_SETUP.format(rank=member.rank))

@@ -27,8 +27,10 @@ from elaswave.core.engine import Engine
 from elaswave.core.final_barrier import FinalBarrier
 from elaswave.core.folder_trial import FolderTrial
 from elaswave.core.identity import cpu_limits, digest_of, readable_settings
+from elaswave.core.leaving import Leaving
 from elaswave.core.liveness import Liveness
 from elaswave.core.loop_body import LoopBody
+from elaswave.core.main_role import MainRole
 from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
@@ -75,19 +77,14 @@ def device_of(config: Config, local_rank: int) -> torch.device:
 class Member:
     """One worker of a job: its connections (see `joining.connect`), its engine, and its progress.
 
+    Others read its attributes, and change them only through its methods, or through those of its parts.
+
     Attributes:
         interim_membership: what this process keeps from its last training; None if this is its first.
         starts_as_main: this is the main worker until the training begins.
-        has_had_main: a view has named a main worker that only a successor can replace.
-        lacks_main_setup: all members have agreed that the main worker is gone, no successor comes, and no member has
-            its setup.
         stays_in_job: the training has ended, and this process is still a member.
         last_step: the step after which the job ends: `training.steps`, unless the script leaves its loop earlier.
         has_committed_step: some member has committed a step in this job.
-        has_left: this worker has left on purpose, or is not needed.
-        leavers: ids of the members that leave after the last committed step.
-        has_deferred_leave: this worker leaves as soon as the others have snapshots of its shard.
-        has_stopped: all members have left after the same step.
         agreed_epoch: the number up to which every member has received all views.
     """
 
@@ -129,8 +126,7 @@ class Member:
         self.interim_membership = membership
         self.stays_in_job = False
         self.starts_as_main = _is_first_process(client) if membership is None else membership.is_main
-        self.has_had_main = False
-        self.lacks_main_setup = False
+        self.main_role = MainRole()
         successor.setup.is_explicit = config.elasticity.script_state is ScriptState.EXPLICIT
         successor.setup.is_of_main = self.starts_as_main
         if membership is not None or not successor.setup.is_running:
@@ -140,21 +136,18 @@ class Member:
         self.data_identity = ""
         self._offer = None if membership is None else membership.offer
         self.last_recovery: Recovery | None = None if membership is None else membership.last_recovery
-        self.is_on_one_machine = False
-        self.has_stopped = False
-        self.replayed_size = 0
+        self._is_on_one_machine = False
+        self._replayed_size = 0
         self.has_committed_step = False
-        self.has_left = False
         self.has_finished = False
         self.is_in_with_block = False
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.agreed_epoch = 0
-        self.leavers = set[str]()
-        self.has_deferred_leave = False
+        self.leaving = Leaving()
         self.restart = Restart(self)
         self.timings = Timings(recorder.clock)
         self.part_fields: PassFields = {}  # details of the current part of a step, for faults that name them
-        self.flushes_denormals = False  # the process flushes denormals to zero until it leaves the job
+        self._flushes_denormals = False  # the process flushes denormals to zero until it leaves the job
         self._passes: deque[torch.Event] = deque()
         self.slow_down: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
         kind = config.elasticity.collectives
@@ -185,6 +178,82 @@ class Member:
         """
         self._step = step
 
+    def set_loss(self, loss: float) -> None:
+        """Set the mean loss of the last committed step."""
+        self.loss = loss
+
+    def set_begun(self, has_begun: bool) -> None:
+        """Set whether some member has committed a step, as the run folder or the other members tell."""
+        self.has_committed_step = has_begun
+
+    def set_replayed_size(self, size: int) -> None:
+        """Set the number of workers that had computed the step which this worker replays."""
+        self._replayed_size = size
+
+    def set_config(self, config: Config) -> None:
+        """Replace the config by one with what has become known since this worker has connected."""
+        self.config = config
+
+    def set_data_identity(self, identity: str) -> None:
+        """Set the text that tells this training's data from other data. Call it before `identity` is read."""
+        self.data_identity = identity
+
+    def set_engine(self, engine: Engine) -> None:
+        self.engine = engine
+
+    def set_body(self, body: LoopBody) -> None:
+        self.body = body
+
+    def set_slowdown(self, slow_down: Callable[[float], None] | None) -> None:
+        """Inject a fault that gets the duration of each pass, and makes it longer; None ends it."""
+        self.slow_down = slow_down
+
+    def flush_denormals(self) -> None:
+        """Flush denormals to zero; `close` turns that off again, unless it was on before."""
+        if not self._flushes_denormals:
+            self._flushes_denormals = not threads.are_flushed()
+            threads.flush(True, self.device)
+
+    def begin_attempt(self) -> None:
+        """Record that the script begins an attempt of the next step, and so is past its setup."""
+        self.finish_line.enter_step(self._step + 1)
+        successor.setup.is_running = False
+
+    def agree_on_epoch(self, epoch: int) -> None:
+        """Record that every member has received all views up to this one, which they may enter between two steps."""
+        self.agreed_epoch = epoch
+
+    def note_recovery(self, recovery: "Recovery") -> None:
+        self.last_recovery = recovery
+
+    def note_machines(self, *, is_only_one: bool) -> bool:
+        """Record whether all members are on one machine; return whether they have just come to be."""
+        is_news = is_only_one and not self._is_on_one_machine
+        self._is_on_one_machine = is_only_one
+        return is_news
+
+    def enter_with_block(self) -> None:
+        """Record that a `with` block of the script will end the job."""
+        self.is_in_with_block = True
+
+    def defer_error(self, error: Exception) -> None:
+        """Keep an error that can't be raised where it has occurred, for the end of the `with` block."""
+        self.error_at_loop_exit = error
+
+    def end_at_this_step(self) -> None:
+        """Make the last committed step the last one of the training."""
+        self.last_step = self._step
+
+    def set_finished(self, has_finished: bool, *, stays_in_job: bool = False) -> None:
+        """Set whether the training is over; if this process `stays_in_job`, `close` leaves its connections open."""
+        self.has_finished = has_finished
+        self.stays_in_job |= stays_in_job
+
+    @property
+    def has_left(self) -> bool:
+        """Whether this worker has left on purpose, or is not needed."""
+        return self.leaving.has_left
+
     def close(self) -> None:
         """Release this training's resources; the connections stay open if the process stays in the job for another."""
         self.engine.close()
@@ -196,7 +265,7 @@ class Member:
             self.communicator.close()
             self.client.close()
         self.recorder.close()
-        if self.flushes_denormals:
+        if self._flushes_denormals:
             threads.flush(False)
 
     @property
@@ -223,7 +292,7 @@ class Member:
         try:
             return self.client.wait_for_local_rank()
         except Dismissed as dismissed:
-            self.has_left = True
+            self.leaving.depart()
             self.recorder.emit(Left, step=self.step, reason=str(dismissed))
             sys.exit(0)
 
@@ -340,7 +409,7 @@ class Member:
 
     def _on_view(self, view: View) -> None:
         """Store a new membership of the job (a view), and interrupt the current step if the view invalidates it."""
-        self.has_had_main |= bool(view.main)
+        self.main_role.note_view(view)
         # If the main worker's successor already has a free device, pause until it has joined.
         has_device = view.successor is not None and view.member(view.successor.replaces) is None
         if has_device and self.engine.takes_newcomers:  # the main worker's successor takes part in the interrupted step
@@ -382,7 +451,7 @@ class Member:
     @property
     def size(self) -> int:
         """The number of members; in a replay, that of the replayed step."""
-        return self.replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
+        return self._replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
 
     def newest_epoch(self) -> int:
         """Return the number of the newest membership view that this worker has received."""
@@ -401,6 +470,10 @@ class Member:
         self.liveness.note_point(self.step, point)
         if self._probe is not None:
             self._probe(self.step + 1, str(point), self)  # `self.step` is the last committed one
+
+    def describe_part(self, **fields: Unpack[PassFields]) -> None:
+        """Give the details of the next part of a step, which `part` does not mark, for faults that name them."""
+        self.part_fields = fields
 
     @contextmanager
     def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Iterator[None]:

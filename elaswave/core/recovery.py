@@ -4,9 +4,10 @@ Every view is entered in this way: the first one, one after a join or a leave, a
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
+from typing import NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.base.profiler import profiled
@@ -15,6 +16,7 @@ from elaswave.communicator.group import GroupSpec
 from elaswave.core.choice import Choice
 from elaswave.core.collective_backend import gather_rows
 from elaswave.core.joining import patience_for_others_s
+from elaswave.core.main_role import MainReport
 from elaswave.core.member import WORLD, Member
 from elaswave.core.replacements import (
     PATIENCE,
@@ -27,7 +29,6 @@ from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.launch.telling import tell_error
-from elaswave.launch.worker import successor
 from elaswave.run.event_fields import Recovered, RecoveryFields
 from elaswave.run.events import Phase
 
@@ -45,6 +46,25 @@ class Recovery:
     phases_s: dict[str, float] = field(default_factory=dict)
 
 
+class RecoveryReport(NamedTuple):
+    """What a member tells the others when they have connected. It travels as a row of integers."""
+
+    is_leaving: bool  # its leave was deferred until after this recovery
+    main: MainReport
+    costs_version: Sequence[int]  # see `Engine.costs_version`
+    timings: Sequence[int]  # see `Timings.row`
+
+    def pack(self) -> list[int]:
+        return [self.is_leaving, *self.main, *self.costs_version, *self.timings]
+
+    def unpack(self, row: Sequence[int]) -> "RecoveryReport":
+        """Return the report in another member's row, whose parts are as long as those of this report."""
+        is_leaving, was_named, has_setup, *numbers = row
+        split = len(self.costs_version)
+        main = MainReport(bool(was_named), bool(has_setup))
+        return RecoveryReport(bool(is_leaving), main, numbers[:split], numbers[split:])
+
+
 def recover(member: Member, cause: str = LOST, target: View | None = None, *, is_intact: bool = False) -> None:
     """Recover from a failure or a change of members: reconnect, replan and restore the state in the next view.
 
@@ -59,7 +79,7 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
     """
     before = member.view
     interrupted_at = member.recorder.clock.monotonic()
-    member.views.is_recovered = False
+    member.views.begin_recovery()
     has_failed = cause == LOST
     while True:
         if target is None and cause == LOST:
@@ -115,9 +135,9 @@ def _enter_view(
 
     member.views.note_recovered()
     if recovery.before is None and member.timings.is_loop_left:
-        member.last_step = member.step  # the others have left the loop, and wait for this new member at the end
+        member.end_at_this_step()  # the others have left the loop, and wait for this new member at the end
     member.timings.note_recovery(sum(phases_s.values()), recovery.before, view)
-    member.last_recovery = recovery
+    member.note_recovery(recovery)
     if fields is not None:
         report_recovery(member, fields)
     _warn_of_one_machine(member, view)
@@ -150,23 +170,29 @@ def _replan_or_await_replacement(member: Member, recovery: Recovery, view: View)
     Returns the view with the replacement, if it has arrived.
     """
     engine = member.engine
-    own_version = engine.costs_version()
-    flags = member.has_deferred_leave, member.has_had_main, successor.has_main_setup()
-    # Each member's row has three parts: the flags, the version of its cost model, and its timings.
-    rows = gather_rows(member.world(), [*flags, *own_version, *member.timings.row(member.step)])
-    are_leaving, had_main, have_setup = zip(*(row[: len(flags)] for row in rows), strict=True)
-    member.leavers = {*compress(view.worker_ids(), are_leaving)}
-    member.lacks_main_setup = any(had_main) and not (view.main or any(have_setup))
-    rows = [row[len(flags) :] for row in rows]
-    timings = merge_timings([row[len(own_version) :] for row in rows], member.config.training.steps)
-    is_plan_stale = engine.share_costs([row[: len(own_version)] for row in rows])
+    # 1. One round tells all that the members must agree on. Each decision below is a function of these reports and the
+    #    view, so all take the same one, without a further round.
+    own_report = RecoveryReport(
+        member.leaving.is_deferred, member.main_role.report(), engine.costs_version(), member.timings.row(member.step)
+    )
+    reports = [own_report.unpack(row) for row in gather_rows(member.world(), own_report.pack())]
+    member.leaving.agree_on(compress(view.worker_ids(), [report.is_leaving for report in reports]))
+    member.main_role.agree_on(view, [report.main for report in reports])
+    timings = merge_timings([report.timings for report in reports], member.config.training.steps)
+
+    # 2. A new member has planned without the speeds that the others have measured, and doesn't know of a `break`.
+    is_plan_stale = engine.share_costs([report.costs_version for report in reports])
     if recovery.before is None and timings.is_loop_left:
-        member.timings.is_loop_left = True
+        member.timings.note_loop_left()
+
+    # 3. Wait now if at all: no state has moved yet, and with the replacement it moves once, not twice.
     recovery.choice, recovery.reason_of_choice = choose_replacement(timings, recovery.before, view)
     if recovery.choice is Choice.WAIT:
         newer_view = ReplacementWait.to_save_time(member, PATIENCE * (timings.arrival_s or 0.0)).next_view()
         if newer_view is not None:
             return newer_view
+
+    # 4. Plan again only after the wait, as a newer view gets its own plan.
     if is_plan_stale:
         _relink(member, view, engine.make_plan(recovery.before, view), is_same_view=True)
     return None
@@ -196,9 +222,8 @@ def report_recovery(member: Member, fields: RecoveryFields) -> None:
 
 def _warn_of_one_machine(member: Member, view: View) -> None:
     """Warn when all workers have come to be on one machine, whose failure would lose the state and its snapshots."""
-    was_on_one_machine = member.is_on_one_machine
-    member.is_on_one_machine = all_on_one_machine(view.members) and bootstrap.EMULATED not in os.environ
-    if member.is_on_one_machine and not was_on_one_machine and member.world().rank == 0:
+    is_only_one = all_on_one_machine(view.members) and bootstrap.EMULATED not in os.environ
+    if member.note_machines(is_only_one=is_only_one) and member.world().rank == 0:
         text = "all workers are on one machine now, and the state is lost with it: start some of them on another"
         advice = "" if member.config.checkpoint.every_steps else ", or set checkpoint.every_steps"
         tell_error(member.recorder, text + advice)

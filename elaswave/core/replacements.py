@@ -55,6 +55,10 @@ class Timings:
     def note_step(self, seconds: float) -> None:
         self._steps_s.append(seconds)
 
+    def note_loop_left(self) -> None:
+        """Record that a script has left its loop; new members learn of that in their first recovery."""
+        self.is_loop_left = True
+
     @property
     def step_s(self) -> float:
         """The median duration of this worker's last steps; 0 before the first step."""

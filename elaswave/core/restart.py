@@ -259,11 +259,11 @@ class Restart:
             self.request = None  # the restart has ended while this worker was a spare
             return
         member = self._member
-        member.has_committed_step = False
+        member.set_begun(False)
         view = self._await_view(self.request)
         if view is None and self.request.needs_all:
             raise LaunchError(f"{LACKS_WORKERS}. {member.checkpoints.advice()}")
-        member.views.agreed_next = view or member.client.newest_view
+        member.views.agree_on_next(view or member.client.newest_view)
 
     def _await_view(self, request: Request) -> View | None:
         """Wait until all restarted workers have joined; return that membership (view), or None if they don't come."""

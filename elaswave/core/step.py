@@ -8,6 +8,7 @@ step`, steps its own optimizer, and reaches `commit_step` when it asks for the n
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from signal import SIGINT
 from typing import Any, TypeVar
 
@@ -64,14 +65,14 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
             if not member.body.settle():
                 continue
             is_repeated = member.body.is_owed  # the others meet this worker only when it has repeated the step
-            if member.lacks_main_setup:
+            if member.main_role.is_lacking:
                 restart_with_main_worker(member)
                 continue
             if member.step >= member.last_step and not is_repeated:
                 if ending.finish_together(member):
                     return
                 continue
-            if member.leavers and not is_repeated:  # the last recovery has made it safe for further ones to leave
+            if member.leaving.leavers and not is_repeated:  # the last recovery has let further ones go
                 change_members(member)
                 continue
             step_before = member.step
@@ -95,8 +96,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
 
 def begin_attempt(member: Member) -> None:
     """Record that the script begins an attempt of the next step, and so is past its setup."""
-    member.finish_line.attempted_step = member.step + 1
-    successor.setup.is_running = False
+    member.begin_attempt()
 
 
 def finish_step(member: Member) -> None:
@@ -129,7 +129,7 @@ def record_commit(member: Member, result: StepResult) -> None:
     """
     member.ownership.check()
     member.set_step(result.number)
-    member.loss = result.loss
+    member.set_loss(result.loss)
     member.mark_begun()
     this_worker.steps_trained += not this_worker.is_accumulating
     member.collective_backend.note_commit()
@@ -169,17 +169,20 @@ def _end_probation_if_due(member: Member) -> None:
 def exchange_reports(member: Member, group: Group, report: Sequence[Any], gather: Gather | None = None) -> Reports:
     """All-gather the members' reports, once per step.
 
-    Three values for `change_members` are put before each report, and removed again: the member's newest view (0),
-    whether it wants to leave (1), and the signal that its node has got (2).
+    Views and requests to leave reach the members at different times. So each report also tells what its member has got
+    so far, and `change_members` acts on the same facts everywhere, without a round of its own.
     """
     gather = gather or partial(exchange, group)
-    rows, summaries = gather([member.newest_epoch(), member.client.is_leaving, member.client.node_signal, *report])
+    own_status = [member.newest_epoch(), member.client.is_leaving, member.client.node_signal]
+    rows, summaries = gather([*own_status, *report])
     report_holders(member, group)
-    member.agreed_epoch = min(row[0] for row in rows)
-    member.leavers = {worker_id for worker_id, row in zip(group.members, rows, strict=True) if row[1]}
-    if signals := {worker_id: row[2] for worker_id, row in zip(group.members, rows, strict=True) if row[2]}:
-        _leave_with_nodes(member, group, signals)
-    return Reports([row[3:] for row in rows], summaries)
+    newest_epochs, are_leaving, node_signals = zip(*[row[: len(own_status)] for row in rows], strict=True)
+    member.agree_on_epoch(min(newest_epochs))
+    leavers = {*compress(group.members, are_leaving)}
+    if any(node_signals):
+        leavers |= _on_signalled_nodes(member, dict(zip(group.members, node_signals, strict=True)))
+    member.leaving.agree_on(leavers)
+    return Reports([row[len(own_status) :] for row in rows], summaries)
 
 
 def report_holders(member: Member, holders: Group) -> None:
@@ -188,15 +191,16 @@ def report_holders(member: Member, holders: Group) -> None:
     member.client.report_holders(tuple(holders.members), failures_max)
 
 
-def _leave_with_nodes(member: Member, group: Group, signals: Mapping[str, int]) -> None:
-    """Mark all workers of the nodes that have got SIGTERM or SIGINT as leaving; `signals` is by worker id.
+def _on_signalled_nodes(member: Member, signals: Mapping[str, int]) -> set[str]:
+    """Return the workers of the nodes that have got SIGTERM or SIGINT; `signals` has what each worker knows, or 0.
 
     They leave after the same step, also those that have not read their node's message yet.
     """
     node_ids = {peer.worker_id: peer.node_id for peer in member.entered_view.members}
-    node_signals = {node_ids[worker_id]: signal for worker_id, signal in signals.items()}
-    member.leavers |= {worker_id for worker_id in group.members if node_ids[worker_id] in node_signals}
-    member.client.is_interrupted |= node_signals.get(member.client.node_id) == SIGINT
+    node_signals = {node_ids[worker_id]: signal for worker_id, signal in signals.items() if signal}
+    if node_signals.get(member.client.node_id) == SIGINT:
+        member.client.note_interrupt()
+    return {worker_id for worker_id in signals if node_ids[worker_id] in node_signals}
 
 
 def end_attempt(member: Member, error: BaseException | None) -> bool:
@@ -204,7 +208,7 @@ def end_attempt(member: Member, error: BaseException | None) -> bool:
 
     Returns whether the step is retried. False with an error means that the error is the script's own.
     """
-    member.finish_line.attempted_step = 0
+    member.finish_line.leave_step()
     if isinstance(error, PeerLost):
         recover(member)
     elif isinstance(error, Damaged):
@@ -218,8 +222,8 @@ def change_members(member: Member) -> bool:
     """Let workers leave or join, replace a straggler, or rebalance, between two steps; return whether any happened."""
     engine = member.engine
     try:
-        if member.leavers:
-            ending.let_leave(member, member.leavers)
+        if member.leaving.leavers:
+            ending.let_leave(member, member.leaving.leavers)
         elif (next_view := member.views.at_boundary(member.agreed_epoch)) is not None:
             engine.wait_for_copies()
             recover(member, next_view.reason, next_view)

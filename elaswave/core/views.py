@@ -95,6 +95,13 @@ class WorkerViews:
     def _first_with(self, worker_id: str) -> View:
         return next(view for view in self.newer if view.member(worker_id) is not None)
 
+    def begin_recovery(self) -> None:
+        self.is_recovered = False
+
+    def agree_on_next(self, view: View) -> None:
+        """Make the next recovery begin with this view, although it only adds members."""
+        self.agreed_next = view
+
     def enter(self, view: View) -> None:
         """Make a membership view (the job's workers and their ranks) this worker's current one."""
         self.current = view

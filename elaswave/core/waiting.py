@@ -95,7 +95,7 @@ class ReplacementWait:
         while True:
             review = self.review_between_steps(reason, is_coming=is_needed or bool(member.client.coming_ranks))
             if not is_needed:  # all members have taken part
-                member.agreed_epoch = review.newest_epoch
+                member.agree_on_epoch(review.newest_epoch)
             if (view := member.views.at_boundary(review.newest_epoch)) is not None and not view.paused:
                 return view
             if review.why_over:
@@ -107,7 +107,7 @@ class ReplacementWait:
     def await_view(self, reason: str) -> None:
         """Wait for replacement workers, and raise PeerLost to restart the recovery with them; return if none comes."""
         if (view := self.next_view(reason)) is not None:
-            self._member.views.agreed_next = view
+            self._member.views.agree_on_next(view)
             raise PeerLost(view.epoch)
         self.end()
 

@@ -159,7 +159,7 @@ def engine_of(member: Member, kind: type[Kind]) -> Kind:
         ConfigError: it is of another kind.
     """
     if not isinstance(member.engine, kind) and member.engine.gives_way():
-        member.engine = kind(member)
+        member.set_engine(kind(member))
     if not isinstance(member.engine, kind):
         raise ConfigError("job", type(member.engine).__name__, ONE_ENGINE)
     return member.engine

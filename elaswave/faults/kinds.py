@@ -172,7 +172,7 @@ class Slowdown(Fault):
     def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
         """Slow the worker's passes down by the largest factor of these faults; without any, end the slowdown."""
         factor = max((fault.factor for fault in faults), default=1.0)
-        job.slow_down = None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds)
+        job.set_slowdown(None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds))
 
 
 class Operations(StrEnum):

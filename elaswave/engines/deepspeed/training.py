@@ -99,7 +99,7 @@ class Training(Engine):
         """Prepare an elastic DeepSpeed training; `build` is first called when the workers have met."""
         config = member.config
         self.member = member
-        member.checkpoints.format = checkpoints.UNIVERSAL
+        member.checkpoints.set_format(checkpoints.UNIVERSAL)
         self.settings = settings
         self.build = build
         self.engine = engine.EngineProxy(config.training.seed, self)
@@ -143,7 +143,7 @@ class Training(Engine):
         step = self.member.step + 1
         for number in self.engine.offer_micro_batches(step, share, self._global_batch.num_micro_batches, group.size):
             self.member.communicator.poll()
-            self.member.part_fields = {"micro_batch": number}
+            self.member.describe_part(micro_batch=number)
             self.member.reach(StepPart.FORWARD)
             self._micro_batch_began_s = clock.monotonic()
             yield number
@@ -292,11 +292,11 @@ class Training(Engine):
         except Unrecoverable as error:
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if restored is not None:
-            member.has_committed_step = True
+            member.set_begun(True)
             if not is_newcomer and restored.number == member.step + 1:  # a failure came just before its commit
                 record_commit(member, replace(restored, seconds=self._step_age_s()))
             member.set_step(restored.number)
-            member.loss = restored.loss
+            member.set_loss(restored.loss)
         elif (path := checkpoints.find_origin(member, self.engine.real)) is not None:
             member.set_step(checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group))
             self._tried_saving_step = member.step

@@ -118,7 +118,7 @@ class ReplicatedEngine(LoopEngine):
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         """Continue, as a new worker, with the state that the first worker has sent; see `state_to_send`."""
         load_state(self.loop, sent)
-        self.member.checkpoints.saved_step = sent["saved"]
+        self.member.checkpoints.set_saved_step(sent["saved"])
         self.loop.status.main_id = sent["main"]
         for holders, holders_state in zip(self._holders, sent["holders"], strict=True):
             holders.load_state_dict(holders_state)

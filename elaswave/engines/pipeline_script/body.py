@@ -110,7 +110,7 @@ class ScriptBody(ScriptEnd):
 
     @property
     def _is_main(self) -> bool:
-        return not self._member.lacks_main_setup and main_id(self._member) == self._member.client.worker_id
+        return not self._member.main_role.is_lacking and main_id(self._member) == self._member.client.worker_id
 
     # -- a body ------------------------------------------------------------------------------------------------
 
@@ -224,7 +224,7 @@ class ScriptBody(ScriptEnd):
         successor.setup.is_running = self._may_change_members = self._has_collected_ahead = False
         self._due_save = None  # new workers don't know of it; the next step is saved in its place
         workers = self._share_progress()
-        if member.lacks_main_setup:
+        if member.main_role.is_lacking:
             restart_with_main_worker(member)
             return False
         if main_id(member) not in member.world().members:
@@ -249,7 +249,8 @@ class ScriptBody(ScriptEnd):
         member = self._member
         exchange_reports(member, member.world(), [])
         if not change_members(member):
-            member.lacks_main_setup = bool(self._wait_for_main.review("the main worker is gone").why_over)
+            review = self._wait_for_main.review("the main worker is gone")
+            member.main_role.review_wait(is_in_vain=bool(review.why_over))
             poll_peers(member)
 
     def _share_progress(self) -> list[Progress]:
@@ -279,7 +280,8 @@ class ScriptBody(ScriptEnd):
         if world.rank == source:
             main_values = variables.of_main.state(), self._earlier_of_main
             message = variables.points_up_to(last_point), *main_values, self._held_attempts(), member.loss
-        points, of_main, earlier_of_main, attempts, member.loss = states.broadcast(world, message, source)
+        points, of_main, earlier_of_main, attempts, loss = states.broadcast(world, message, source)
+        member.set_loss(loss)
         variables.pass_on(world, source, newcomers, [(step, place) for step, place in points] if newcomers else [])
         if world.rank in newcomers:
             variables.of_main.load(_main_values_for(of_main, progress))
@@ -307,7 +309,7 @@ class ScriptBody(ScriptEnd):
         member = self._member
         variables = self._variables
         if self._progress.left_in or self._has_ended:
-            member.last_step = member.step
+            member.end_at_this_step()
         else:
             if must_repeat and (member.step - 1, Place.END) in variables:
                 self._note(done=member.step - 1)
@@ -357,7 +359,7 @@ class ScriptBody(ScriptEnd):
         if state := read_once(world, self._read_variables):
             self._variables.restore(state["snapshots"], tells=world.rank == 0)
             self._variables.of_main.load(state["of_main"])
-            member.loss = state["loss"]
+            member.set_loss(state["loss"])
             step -= (step, Place.END) not in self._variables
         else:
             self._variables.take((step, Place.END))
@@ -407,7 +409,7 @@ class ScriptBody(ScriptEnd):
         # The script may have loaded other weights by now, and the training's end gives it the trained ones again.
         parameters = self._engine.stage.layers.script_modules.parameters()
         weights = [(weight, weight.data, weight.detach().clone()) for weight in parameters]
-        member.has_finished = False
+        member.set_finished(False)
         ending.leave_loop(member, has_lost_member=True)
         for weight, memory, values in weights:
             weight.data = memory.copy_(values)  # a `state_dict()` of the script still refers to that memory
@@ -426,7 +428,7 @@ class ScriptBody(ScriptEnd):
         else:
             client.finish()
         if self._left_out and self._is_main:
-            self._member.error_at_loop_exit = LaunchError(self._left_out)
+            self._member.defer_error(LaunchError(self._left_out))
 
 
 class ScriptAttempt(Attempt):
@@ -451,6 +453,6 @@ class ScriptAttempt(Attempt):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        self._engine.member.finish_line.attempted_step = 0
+        self._engine.member.finish_line.leave_step()
         self.is_cut = error is not None and super().__exit__(kind, error, trace)
         return self.is_cut

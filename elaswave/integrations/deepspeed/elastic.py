@@ -85,7 +85,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     recorder = session.open_recorder(config)
     member = Member(config, client, communicator, recorder, open_probe(recorder))
     training = Training(member, deepspeed_settings, build)
-    member.engine = training
+    member.set_engine(training)
     return Job(training)
 
 

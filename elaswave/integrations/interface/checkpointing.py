@@ -105,7 +105,7 @@ def confirm_owner(job: Job) -> None:
 
 def advise(job: Job, how_to_resume: str) -> None:
     """Set the advice on how to resume that the user gets if the job fails."""
-    job.member.checkpoints.script_advice = how_to_resume
+    job.member.checkpoints.set_script_advice(how_to_resume)
 
 
 def run_name(job: Job) -> str:
@@ -120,4 +120,4 @@ def saved_step(job: Job) -> int:
 
 def note_saved_step(job: Job, step: int) -> None:
     """Note that the framework's checkpoint of this step is complete."""
-    job.member.checkpoints.of_script.saved_step = step
+    job.member.checkpoints.of_script.set_saved_step(step)

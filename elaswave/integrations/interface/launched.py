@@ -198,7 +198,7 @@ def _take_unused_job(job: Job, seed: int | None) -> Job:
     global _held_job
     _held_job = None
     member = job.member
-    member.config = with_launcher_settings(_with_seed(member.config, seed), os.environ, member.training_index)
+    member.set_config(with_launcher_settings(_with_seed(member.config, seed), os.environ, member.training_index))
     return job
 
 

@@ -66,6 +66,10 @@ class NodeClientCore:
     memory_inode: int = 0  # of the page of its life mutex, which identifies its process's memory; 0 for none
     _coming: msg.Coming | None = None  # the newest update of the view's `coming` ranks
 
+    def note_interrupt(self) -> None:
+        """Record that this worker's node has got Ctrl-C, which another worker may tell before the node does."""
+        self.is_interrupted = True
+
     @property
     def newest_view(self) -> View:
         """The newest view that was received; only after `join`."""

@@ -51,7 +51,7 @@ class LoopEngine(Engine):
     def __init__(self, member: Member, kept: KeptObjects) -> None:
         """Attach this engine to the worker, and create the training loop over the registered (`kept`) objects."""
         self.member = member
-        member.engine = self
+        member.set_engine(self)
         self.num_shared = 0
         self.on_stop: Callable[[], str] | None = None
         self.stop_advice = ""

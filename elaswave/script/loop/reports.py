@@ -65,7 +65,7 @@ class Reports:
         sizes = {"steps": last_step, "train_batch_size": self._batches_per_step, "micro_batch_size": 1}
         model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
         training = member.config.training.model_copy(update=sizes)
-        member.config = member.config.model_copy(update={"model": model, "training": training})
+        member.set_config(member.config.model_copy(update={"model": model, "training": training}))
         if member.run_folder is not None and (
             self._workers.is_first or (member.view is None and member.starts_as_main)
         ):

@@ -206,7 +206,7 @@ class ReplayedSteps:
         if not (self._num_steps or loop.replay.is_resuming):
             self._prepare_memory()
         self._num_steps += 1
-        loop.member.replayed_size = size
+        loop.member.set_replayed_size(size)
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
         loop.seed_generators(number, BEFORE_BATCHES)
         yield from loop.offer(step)
@@ -233,7 +233,7 @@ class ReplayedSteps:
         if step.passes:
             is_epoch_over = step.ends_epoch and not loop.data.batches.stream  # which a later loop may read on
             loop.move_to(step.number, next_batch=(step.epoch + 1, 0) if is_epoch_over else step._next_batch)
-            loop.member.loss = step.means.get("loss", math.nan)
+            loop.member.set_loss(step.means.get("loss", math.nan))
 
     # -- within a step -------------------------------------------------------------------------------------------
 

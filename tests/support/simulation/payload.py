@@ -99,7 +99,8 @@ def live(worker: SimWorker) -> None:
     """From the first word to the node to the last."""
     worker.wait(Sleep(0.01 + 0.1 * worker.engine.random.random()))
     member = worker.member
-    member.engine = payload = Arithmetic(worker)
+    payload = Arithmetic(worker)
+    member.set_engine(payload)
     for _ in offer_steps(member, lambda: None):
         begin_attempt(member)
         lost = None
@@ -236,7 +237,8 @@ class Arithmetic(Engine):
         member, step = self._member, self._member.step + 1
         self._reach_in_next_round(Window.COMMIT)
         exchange_reports(member, member.world(), [], lambda row: exchange(member.world(), row, f"commit {step}"))
-        member.has_committed_step = self._worker.world.began = True
+        member.set_begun(True)
+        self._worker.world.began = True
         return StepResult(number=step, loss=0.0, seconds=self._worker.world.step_s)
 
     def report_step(self, result: StepResult) -> None:
@@ -272,7 +274,7 @@ class Arithmetic(Engine):
         reports: dict[str, Report] = self._tell("survey", report)
         rows = reports.values()
         assert len({row.layout_number for row in rows}) == 1, "members disagree about the number of the new layout"
-        member.has_committed_step = any(row.has_committed_step for row in rows) or worker.world.began
+        member.set_begun(any(row.has_committed_step for row in rows) or worker.world.began)
         decision = choose({peer: row.offers for peer, row in reports.items()})
         saved_steps = [row.saved_step for row in rows if row.saved_step is not None]
         if not isinstance(decision, RestorePlan) and member.has_committed_step:
@@ -299,7 +301,8 @@ class Arithmetic(Engine):
         state.held = new
         state.pending = not commits_step
         if commits_step:
-            new.is_verified = member.has_committed_step = worker.world.began = True
+            new.is_verified = worker.world.began = True
+            member.set_begun(True)
             checker.committed_by_recovery(worker, version)
         worker.world.note_recovery([row.has_passed for row in rows if row.offers], new is source)
         member.set_step(version)

@@ -103,6 +103,7 @@ def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
     watch, told = SetClock(100.0), iter(epochs)
     views = WorkerViews(current=LOST, entered_epoch=3)
     job = SimpleNamespace(views=views, recorder=SimpleNamespace(clock=watch), agreed_epoch=0)
+    job.agree_on_epoch = lambda epoch: setattr(job, "agreed_epoch", epoch)
     job.world = lambda: SimpleNamespace(rank=0)
     job.newest_epoch = lambda: views.newest_epoch
 

@@ -159,8 +159,8 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
         rank=0,
         client=SimpleNamespace(newest_view=SimpleNamespace(ranks=lambda: [0, 1])),
         recorder=SimpleNamespace(identity={}, emit=lambda kind, message: told.append(message)),
-        flushes_denormals=False,
     )
+    member.set_config = lambda config: setattr(member, "config", config)
     choose_denormals(member, Denormals.FLUSH)
     assert member.config.training.denormals is Denormals.KEEP
     assert "can't flush denormals to zero" in told[0]

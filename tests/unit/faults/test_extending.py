@@ -4,11 +4,11 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
+from support.fault_target import fault_target
 
-from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults import kinds
 from elaswave.faults.fault import KINDS
@@ -37,7 +37,7 @@ def test_a_kind_of_fault_is_one_class(tmp_path: Path, module: dict[str, Any]) ->
     sink = SimpleNamespace(emit=events.append, close=lambda: None)
     injector = Injector(load(path), tmp_path, lambda: 1, Recorder((sink,)))
     for step in (1, 2, 3):
-        injector(step, "backward", cast(Member, SimpleNamespace(has_committed_step=False, step=step - 1)))
+        injector(step, "backward", fault_target(step=step - 1))
     assert [len(leaked) for leaked in module["LEAKED"]] == [8 << 20]
     assert [(event["what"], event["step"], event["more"]) for event in events] == [("leak", 2, {"mib": 8})]
     path.write_text("[[fault]]\nranks = [1]\nmib = 8")

@@ -7,15 +7,14 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
 
 import pytest
 import torch
 from support.events import Memory
+from support.fault_target import fault_target
 
 from elaswave.base.clock import Deadline
 from elaswave.core.engine import Engine
-from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults import injector as injecting
 from elaswave.faults.coordination import claim, release
@@ -78,7 +77,7 @@ def test_bad_scenarios(tmp_path: Path, text: str, match: str) -> None:
         load(path)
 
 
-JOB = cast(Member, SimpleNamespace(has_committed_step=False, slow_down=None, step=0, engine=Engine()))
+JOB = fault_target(step=0, engine=Engine())
 """Only some faults look at more of it."""
 
 
@@ -103,7 +102,7 @@ def test_a_fault_is_injected_at_its_point_only_once(tmp_path: Path) -> None:
 def test_a_scripts_backward_pass_is_watched_once_a_batch_and_only_for_a_fault_to_come(tmp_path: Path) -> None:
     layer = torch.nn.Linear(2, 1)
     engine = SimpleNamespace(parameters_of_backward=layer.parameters)
-    job = cast(Member, SimpleNamespace(has_committed_step=False, step=2, engine=engine))
+    job = fault_target(step=2, engine=engine)
     scenario = Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), step=3, phase="backward", nth=2),))
 
     def is_watched(probe: Injector, step: int) -> bool:
@@ -120,7 +119,7 @@ def test_a_scripts_backward_pass_is_watched_once_a_batch_and_only_for_a_fault_to
 
 
 def test_a_slow_worker_is_slow_from_step_to_step_and_only_once(tmp_path: Path) -> None:
-    memory, job = Memory(), cast(Member, SimpleNamespace(has_committed_step=False, slow_down=None))
+    memory, job = Memory(), fault_target()
     scenario = Scenario(fault=(Fault(what=What.SLOW, ranks=(1,), step=3, until=4, factor=2.5),))
     probe = Injector(scenario, tmp_path, lambda: 1, Recorder((memory,)))
     dragged = []
@@ -148,7 +147,7 @@ def test_a_new_worker_gets_its_fault_before_its_first_step(tmp_path: Path) -> No
     injector = Injector(scenario, tmp_path, lambda: 1, Recorder())
     for step in (1, 7, 8):
         injector(step, "restore", JOB)
-    job = cast(Member, SimpleNamespace(has_committed_step=True, slow_down=None, step=0))
+    job = fault_target(has_committed_step=True, step=0)
     injector(8, "restore", job)
     with pytest.raises(RuntimeError, match="injected"):
         injector(1, "restore", job)

@@ -7,11 +7,11 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from support.events import NO_PIDS, Memory
+from support.fault_target import fault_target
 from support.set_clock import SetClock
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
@@ -281,7 +281,7 @@ def test_a_self_injected_fault_with_an_external_trigger_is_requested_from_its_vi
 def test_one_operation_is_meant(tmp_path: Path) -> None:
     def job_at(micro_batch: int) -> Any:
         fields = {"micro_batch": micro_batch}
-        return SimpleNamespace(has_committed_step=False, slow_down=None, step=2, part_fields=fields)
+        return fault_target(step=2, part_fields=fields)
 
     fault = Fault(what=What.ERROR, ranks=(1,), step=3, phase="backward", micro_batch=5)
     probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: 1, Recorder())

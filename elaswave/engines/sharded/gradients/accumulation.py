@@ -39,9 +39,9 @@ class ShardedGradients(Gradients):
         self.sharded_sums: ShardedSums | None = None
         self._num_elements = 0  # elements of all trained parameters
         self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # the cache of `_axes_with_direct_sends`
-        # These two callbacks tell the backend which pairs of workers it must connect.
-        engine.member.collective_backend.is_all_to_all = self._is_all_to_all
-        engine.member.collective_backend.partners_in = lambda group: engine.shards.remote_snapshot_peers(group.members)
+        engine.member.collective_backend.set_partners(
+            lambda group: engine.shards.remote_snapshot_peers(group.members), self._is_all_to_all
+        )
 
     def _axes_with_direct_sends(self) -> list[str]:
         """Return `axes_with_direct_sends` for the current workers, cached until they change."""

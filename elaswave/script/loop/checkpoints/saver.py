@@ -417,9 +417,8 @@ class StateSaver:
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
             log.warning(f"resumes with the checkpoint's setting: {text}")
-        self._checkpoints.saved_step = state["step"]
-        member.checkpoints.origin = origin
-        member.checkpoints.origin_step = state["step"]
+        self._checkpoints.set_saved_step(state["step"])
+        member.checkpoints.set_origin(origin, state["step"])
         return state
 
     def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:

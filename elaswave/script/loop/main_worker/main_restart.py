@@ -145,7 +145,7 @@ class MainRestart:
         A finished job can't restart. Returns if the state can't be saved.
         """
         member = loop.member
-        if loop.engine.has_whole_state and not member.has_stopped:
+        if loop.engine.has_whole_state and not member.leaving.has_job_stopped:
             loop.checkpointing.late_refusal.write_checkpoint()
             if member.restart.finds_last_step:
                 error = _error_of(loop, BEHIND_LOOP)

@@ -125,7 +125,7 @@ class MainTasks:
         """Attach to the loop of a training that begins, without keeping that loop in memory."""
         self.last_loop = weakref.ref(loop)
         self._pid = os.getpid()
-        loop.member.communicator.on_wait = partial(self._on_wait, loop.member.communicator)
+        loop.member.communicator.call_while_waiting(partial(self._on_wait, loop.member.communicator))
         loop.workers.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
 
     # -- the answer ----------------------------------------------------------------------------------------------

@@ -305,7 +305,7 @@ class Boundaries:
             loop.ranks.sharded.review(of_all.sharded_variables)
         loop.checks.rechecks.is_hurried = any(of_all.is_hurried)
         if loop.checks.rechecks.is_hurried:
-            self._member.agreed_epoch = self._member.entered_epoch
+            self._member.agree_on_epoch(self._member.entered_epoch)
         are_all_ready = all(of_all.are_new_members_ready)
         # New members skip the steps up to this inspection.
         must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
@@ -336,7 +336,7 @@ class Boundaries:
         engine = self._loop.engine
         if are_new_members_ready and workers.is_first and len(workers.ids) < member.world().size:
             member.communicator.announce_progress()  # workers beyond the script's ranks may wait while it trains
-        staying = tuple(worker_id for worker_id in workers.ids if worker_id not in member.leavers)
+        staying = tuple(worker_id for worker_id in workers.ids if worker_id not in member.leaving.leavers)
         if staying and (complete_handover := engine.hand_over(staying)) is not None:
             if workers.agree():
                 complete_handover()
@@ -423,8 +423,8 @@ class Boundaries:
         If Ctrl-C has stopped the job, this raises Interrupted, so that the script may still save its unsharded model.
         """
         member = self._member
-        if member.has_stopped and member.client.is_interrupted and self._loop.engine.computes_alone:
-            member.has_finished = True
+        if member.leaving.has_job_stopped and member.client.is_interrupted and self._loop.engine.computes_alone:
+            member.set_finished(True)
             raise Interrupted(exit_status(member))
         sys.exit(exit_status(member))
 
@@ -490,5 +490,4 @@ class Boundaries:
             successors=(loop.status.main_id, *workers.ids),
         )
         begin_interim(membership)
-        member.stays_in_job = True
-        member.has_finished = True
+        member.set_finished(True, stays_in_job=True)

@@ -165,7 +165,7 @@ class LoopEntry:
             return
         member = loop.member
         loop.optimizer_hooks.install()
-        member.data_identity = loop.data.batches.identity()
+        member.set_data_identity(loop.data.batches.identity())
         contents = loop.data.batches.contents_of_objects() if this_worker.knows_rank else ""
         loop.data.digest = member.data_identity + contents
         if this_worker.knows_rank and member.view is None:

@@ -112,7 +112,7 @@ class Regrouping:
         workers = self._workers
         workers.ids = worker_ids
         workers.has_state = workers.own_id in worker_ids
-        self._member.liveness.is_last = worker_ids == (workers.own_id,)
+        self._member.liveness.note_holders(worker_ids)
         this_worker.is_catching_up = not workers.has_state
         self.make_groups()
         self._loop.boundaries.admission.ready_signals = {}
