@@ -37,6 +37,10 @@ class MainRole:
         self._was_named = False
         self.is_lacking = False
 
+    def end_setup(self) -> None:
+        """Record that the script has come to a step, so its questions for the main worker need no successor."""
+        successor.setup.is_running = False
+
     def note_view(self, view: View) -> None:
         self._was_named |= bool(view.main)
 

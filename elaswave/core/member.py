@@ -214,11 +214,6 @@ class Member:
             self._flushes_denormals = not threads.are_flushed()
             threads.flush(True, self.device)
 
-    def begin_attempt(self) -> None:
-        """Record that the script begins an attempt of the next step, and so is past its setup."""
-        self.finish_line.enter_step(self._step + 1)
-        successor.setup.is_running = False
-
     def agree_on_epoch(self, epoch: int) -> None:
         """Record that every member has received all views up to this one, which they may enter between two steps."""
         self.agreed_epoch = epoch

@@ -1,5 +1,15 @@
 """A training step, for every engine: compute, reduce, update, commit; then members may leave and join.
 
+```
+join --> compute --> reduce, vote --> update --> commit --> snapshot --> members leave or join
+            ^             |                        |                               |
+            |             +---- a member fails ----+--> recover                    |
+            +<---------------------------------------------+<----------------------+
+```
+
+A step counts once all members have agreed to commit it. After a failure, `recovery` brings the survivors to the last
+such step, and they go on from there. What a script needs besides its training is in `step_hooks`.
+
 The script drives the loop, so each part runs where the script calls back into ElasWave. A script with attempts gets its
 steps from `offer_steps`, and its optimizer calls `finish_step`. A script's own loop reduces at the end of `for batch in
 step`, steps its own optimizer, and reaches `commit_step` when it asks for the next step.
@@ -12,24 +22,17 @@ from itertools import compress
 from signal import SIGINT
 from typing import Any, TypeVar
 
-from elaswave.base.background_writes import background
 from elaswave.base.profiler import profiled
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import Reports, exchange
-from elaswave.core import ending
+from elaswave.core import ending, step_hooks
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import take_rank
-from elaswave.core.main_worker import restart_with_main_worker
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import ConfigError, Damaged, Dismissed, PeerLost
-from elaswave.launch import mailbox
-from elaswave.launch.worker import arrival, sandbox_hooks, successor
-from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.events import StepPart
-from elaswave.run.run_folder import end_probation
 
-NCCL_PROBATION_STEPS_MAX = 100  # that a fallback may throw away if NCCL is slow to form
 NO_STEP = (
     "its block has ended without an update, so the step would repeat for ever. Call `step()` of the handle that "
     "job.shard has returned, not of your own optimizer, in every attempt; to stop, use `break`"
@@ -52,33 +55,13 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
     """
     was_skipped = False
     try:
-        member.body.begin()
-        member.engine.prepare()
-        take_rank(member)
-        arrival.take_part()
-        sandbox_hooks.active.begin_training(member.training_index)
-        if successor.is_successor():
-            successor.request_successor()
-        member.engine.begin()
-        recover(member, "start")
-        while not member.has_left:
-            if not member.body.settle():
-                continue
-            is_repeated = member.body.is_owed  # the others meet this worker only when it has repeated the step
-            if member.main_role.is_lacking:
-                restart_with_main_worker(member)
-                continue
-            if member.step >= member.last_step and not is_repeated:
-                if ending.finish_together(member):
-                    return
-                continue
-            if member.leaving.leavers and not is_repeated:  # the last recovery has let further ones go
-                change_members(member)
-                continue
+        _join(member)
+        while _has_next_step(member):
             step_before = member.step
             recovery_before = member.last_recovery
+            is_repeated = member.body.is_owed
             try:
-                yield make_attempt()
+                yield make_attempt()  # the script computes its batches, and calls `finish_step`
             except GeneratorExit:
                 if ending.is_generator_left_by_choice():
                     ending.leave_loop(member)
@@ -91,12 +74,44 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
             was_skipped = is_skipped
     except Dismissed as dismissed:
         ending.note_dismissal(member, dismissed)
-    sys.exit(ending.exit_status(member))  # the job continues or has ended without this worker
+    if member.has_left:
+        sys.exit(ending.exit_status(member))  # the job continues or has ended without this worker
+
+
+def _join(member: Member) -> None:
+    """Get a rank, and enter the first view. That is a recovery, too: the worker gets its plan and its state there."""
+    member.body.begin()
+    member.engine.prepare()
+    take_rank(member)
+    step_hooks.on_start(member)
+    member.engine.begin()
+    recover(member, "start")
+
+
+def _has_next_step(member: Member) -> bool:
+    """Do what is due between two attempts; return False if this worker has left, or all have finished. Collective.
+
+    Each of these may end in a recovery, which can take a step back or let others leave, so all is asked again.
+    """
+    while not member.has_left:
+        if not step_hooks.before_step(member):
+            continue
+        if member.body.is_owed:  # the others meet this worker only when it has repeated the last step's code
+            return True
+        if member.step >= member.last_step:
+            if ending.finish_together(member):
+                return False
+        elif member.leaving.leavers:  # the last recovery has made it safe for further ones to leave
+            change_members(member)
+        else:
+            return True
+    return False
 
 
 def begin_attempt(member: Member) -> None:
     """Record that the script begins an attempt of the next step, and so is past its setup."""
-    member.begin_attempt()
+    member.finish_line.enter_step(member.step + 1)
+    member.main_role.end_setup()
 
 
 def finish_step(member: Member) -> None:
@@ -131,12 +146,8 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.set_step(result.number)
     member.set_loss(result.loss)
     member.mark_begun()
-    this_worker.steps_trained += not this_worker.is_accumulating
     member.collective_backend.note_commit()
-    steps_trained = this_worker.steps_trained
-    # Only in its first steps may an unedited script still fall back to a plain run.
-    if this_worker.awaits_nccl or 0 < steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, steps_trained):
-        _end_probation_if_due(member)
+    step_hooks.after_commit(member)
     member.restart.note_commit()
     member.checkpoints.note_commit(result.number)
     if member.engine.takes_newcomers:  # all members have the state; a recovery commits without an exchange of reports
@@ -146,24 +157,6 @@ def record_commit(member: Member, result: StepResult) -> None:
         member.liveness.note_step(result.seconds)
         member.checkpoints.stop_estimate.note_step(result.seconds)
     member.engine.report_step(result)
-
-
-def _end_probation_if_due(member: Member) -> None:
-    """End the probation: the first steps, in which a failing job may start over as under plain torchrun.
-
-    It goes on while NCCL's first results are still being checked, unless starting over would lose much work.
-    """
-    has_much_to_lose = (
-        this_worker.has_earlier_work
-        or this_worker.steps_trained >= NCCL_PROBATION_STEPS_MAX
-        or member.checkpoints.is_due(member.step)
-    )
-    this_worker.awaits_nccl = (
-        this_worker.is_unedited and member.collective_backend.is_on_probation and not has_much_to_lose
-    )
-    if not this_worker.awaits_nccl:
-        mailbox.post(mailbox.Topic.TRAINED, True)
-        background.write(end_probation, partial(end_probation, member.run_folder))
 
 
 def exchange_reports(member: Member, group: Group, report: Sequence[Any], gather: Gather | None = None) -> Reports:
