@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Self
 
 import torch
 
+from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.core.step import offer_steps
 from elaswave.engines.selection import loop_of, pipeline_of, provide_group, restore_group
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, is_failure
 from elaswave.run.events import Phase
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
@@ -186,7 +187,15 @@ class PipelineJob(Handle, PipelineCalls):
     ) -> None:
         """Leave the job at the end of the `with` block, and put torch's own `init_process_group` back."""
         restore_group()
-        self.member.engine.leave(self.member, error)
+        member = self.member
+        if leave := getattr(member.engine, "leave", None):  # the pipeline's engine has it under this name
+            leave(member, error)
+        elif type(member.engine) is Engine:  # the script has trained nothing
+            if is_failure(error):
+                member.fail(error)
+            member.close()
+        else:
+            member.engine.leave_job(error)
 
 
 class FormerNames:

@@ -6,13 +6,10 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.topology import View
 from elaswave.communicator.group import Group, GroupSpec
-from elaswave.errors import is_failure
 from elaswave.run.event_fields import RecoveryFields
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-    from elaswave.core.member import Member
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,11 +183,9 @@ class Engine:
     def dismiss(self) -> None:
         """Handle the end of the job before this worker could take part."""
 
-    def leave(self, member: "Member", error: BaseException | None) -> None:
+    def leave_job(self, error: BaseException | None) -> None:
         """Close the member when the script leaves the `with` block of its job; report the error first if it failed."""
-        if is_failure(error):
-            member.fail(error)
-        member.close()
+        raise NotImplementedError
 
     def close(self) -> None:
         """Release all resources."""

@@ -437,7 +437,7 @@ class ShardedEngine(LoopEngine):
     def writes_checkpoints(self) -> bool:
         return True
 
-    def leave(self, member: Member, error: BaseException | None) -> None:
+    def leave_job(self, error: BaseException | None) -> None:
         """Leave the job; if a failure may have caused the script's error, first save the state and restart.
 
         Such an error would hit all survivors, and the state would be lost with them.
@@ -448,7 +448,7 @@ class ShardedEngine(LoopEngine):
                 self.loop.status.step_is_abandoned = True
                 self.loop.workers.recover(within_step=True)
         finally:
-            super().leave(member, error)
+            super().leave_job(error)
 
     def may_stem_from_failure(self, error: BaseException | None) -> bool:
         """Return whether the script may have raised `error` only because a worker's failure gave it invalid values."""

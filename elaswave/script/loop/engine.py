@@ -115,8 +115,9 @@ class LoopEngine(Engine):
     def stop_message(self) -> str:
         return self.stop_advice or self.member.checkpoints.stop_message(self.member.step)
 
-    def leave(self, member: Member, error: BaseException | None) -> None:
+    def leave_job(self, error: BaseException | None) -> None:
         """End the job if the script has ended normally, or else report its error, and close the member."""
+        member = self.member
         try:
             if not is_failure(error):
                 if member.error_at_loop_exit is not None:
