@@ -16,7 +16,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
@@ -26,6 +26,7 @@ from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.identity import versions
+from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, short_path
 from elaswave.launch.stop_deadline import StopEstimate
@@ -38,9 +39,6 @@ from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest
 from elaswave.state.checkpoint.remote import StoreError
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
 
 MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 """Optimizer options that select an implementation, and may differ between machines."""
@@ -178,7 +176,7 @@ class Checkpoints(CheckpointWriter):
         assert self.folder is not None
         return folders.path_of_step(self.folder, step)
 
-    def manifest(self, member: "Member", step: int, digest: int, shapes: Mapping[str, tuple[int, ...]]) -> Manifest:
+    def manifest(self, member: MemberCore, step: int, digest: int, shapes: Mapping[str, tuple[int, ...]]) -> Manifest:
         """Return the manifest of a step's checkpoint, which tells a resumed run what was trained, and how.
 
         `digest` is that of the state, and `shapes` are those of the parameters, by name.
@@ -311,7 +309,7 @@ def checked_folder(config: Config, run_folder: Path | None) -> Path | None:
     return folder
 
 
-def writers_of(member: "Member", layout_number: int) -> str:
+def writers_of(member: MemberCore, layout_number: int) -> str:
     """Return an id for the set of workers that write one checkpoint together; see `CheckpointPart.writers`.
 
     It consists of the job's random name, the index of the training, the membership epoch and the shard layout. The
@@ -323,7 +321,7 @@ def writers_of(member: "Member", layout_number: int) -> str:
 # -- which checkpoint a run resumes from ---------------------------------------------------------------------------
 
 
-def optimizer_settings(member: "Member") -> dict[str, str]:
+def optimizer_settings(member: MemberCore) -> dict[str, str]:
     """Return the optimizers' initial settings, which tell apart trainings of the same model."""
     return {
         name: value
@@ -333,7 +331,7 @@ def optimizer_settings(member: "Member") -> dict[str, str]:
     }
 
 
-def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str, str]) -> tuple[str, ...]:
+def changed_settings(member: MemberCore, manifest: Manifest, settings: Mapping[str, str]) -> tuple[str, ...]:
     """Describe each setting that differs from the one that a checkpoint's training began with.
 
     Older checkpoints lack some settings, which are not compared.
@@ -348,7 +346,7 @@ def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str
     )
 
 
-def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
+def why_other_training(member: MemberCore, manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
     """Return why a checkpoint belongs to another training; empty if it doesn't. See `changed_settings`."""
     if not same_model:
         return "of another model"
@@ -376,7 +374,7 @@ def find_undamaged(
     return chosen
 
 
-def agree_on_origin(member: "Member", origin: Path | None) -> Path | None:
+def agree_on_origin(member: MemberCore, origin: Path | None) -> Path | None:
     """Check that all members found the same checkpoint for `checkpoint.resume = "auto"`, and tell the user."""
     if len(set(gather_json(member.world(), origin and str(origin)))) > 1:
         raise ConfigError(RESUME_SETTING, folders.AUTO, NOT_SHARED)

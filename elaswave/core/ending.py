@@ -18,7 +18,7 @@ from elaswave.base.patches import Patch
 from elaswave.base.topology import covered_by_snapshots
 from elaswave.communicator.group import Group
 from elaswave.config import ENDLESS
-from elaswave.core.joining import SoloClient
+from elaswave.core.client import SoloClient
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure

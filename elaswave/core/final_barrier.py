@@ -1,15 +1,12 @@
 """The final barrier, at which members wait for each other after their last step."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import torch
 
 from elaswave.communicator.inbox import PendingMessage
+from elaswave.core.member_core import MemberCore
 from elaswave.errors import LaunchError
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
 
 FINISHED_TAG = 0x5A05
 
@@ -17,7 +14,7 @@ FINISHED_TAG = 0x5A05
 class FinalBarrier:
     """The barrier after the last step, which also detects members that leave the loop while others continue."""
 
-    def __init__(self, member: "Member") -> None:
+    def __init__(self, member: MemberCore) -> None:
         """Prepare the barrier after the last step, where workers compare step numbers to detect one that left early."""
         self._member = member
         self._attempted_step = 0  # the step that the script is in; 0 outside of an attempt

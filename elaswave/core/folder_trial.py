@@ -16,20 +16,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.base.grouping import grouped
 from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
+from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.collective_backend import gather_json
+from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.state.checkpoint import folders, remote, storage
 from elaswave.state.checkpoint.storage import Abilities
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
 
 ANSWER_S = 20.0  # storage that is slower isn't judged
 SEEN_S = 40.0  # for a small file to reach the next node
@@ -107,9 +106,10 @@ def marks_to_see(node: str, findings: Sequence[Finding]) -> list[Finding]:
 class FolderTrial:
     """One worker's part in trying the folders of one training."""
 
-    def __init__(self, member: "Member") -> None:
+    def __init__(self, member: MemberCore, checkpoints: Checkpoints) -> None:
         """Prepare the startup check that each node can write to the job's folders and see others' files."""
         self._member = member
+        self._checkpoints = checkpoints
         self._folders: dict[Path, TrialFolder] = {}
         self._marks: list[Path] = []
         self._closing = threading.Event()
@@ -162,10 +162,10 @@ class FolderTrial:
         """Return the folders to test before the first step: the added ones, the checkpoints', and the run folder."""
         member = self._member
         to_try = [*self._folders.values()]
-        if member.checkpoints.are_on and (folder := member.checkpoints.folder) is not None:
+        if self._checkpoints.are_on and (folder := self._checkpoints.folder) is not None:
             to_try.append(TrialFolder(folder, "checkpoint.folder", is_needed=True, marks=folder))
         if member.run_folder is not None:
-            marks = member.run_folder if member.checkpoints.keeps_only_last else None
+            marks = member.run_folder if self._checkpoints.keeps_only_last else None
             to_try.append(TrialFolder(member.run_folder, "run.folder", marks=marks))
         return to_try
 

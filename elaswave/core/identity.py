@@ -61,6 +61,8 @@ SETTINGS_SUFFIXES = frozenset({".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml"
 """Suffixes of settings files, which programs read and don't write while they train; workers compare their content."""
 CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
 
+Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
+
 
 def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     """Return a digest of the script, and those of its arguments that affect the result, by readable name.

@@ -5,18 +5,15 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
-from elaswave.core.member import Offer
-from elaswave.core.views import WorkerViews
+from elaswave.core.identity import Offer
+from elaswave.core.views import Recovery, WorkerViews
 from elaswave.launch.worker import exit_report, successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.node_client import NodeClient
-
-if TYPE_CHECKING:
-    from elaswave.core.recovery import Recovery
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +25,7 @@ class InterimMembership:
     communicator: Communicator
     views: WorkerViews
     offer: Offer  # the digest and settings with which this process has joined, or will
-    last_recovery: "Recovery | None"
+    last_recovery: Recovery | None
     engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
     successors: tuple[str, ...]  # the id of the main worker, then `worker_ids`: they take over in this order

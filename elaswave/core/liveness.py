@@ -22,7 +22,7 @@ from elaswave.errors import LaunchError
 from elaswave.run.events import Phase, StepPart
 
 if TYPE_CHECKING:
-    from elaswave.core.joining import Client
+    from elaswave.core.client import Client
 
 
 REMEMBERED = 8  # number of last steps whose longest duration is the estimate for the next

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 import torch
 
@@ -18,40 +18,32 @@ from elaswave.base.kernels import in_torch
 from elaswave.base.profiler import profiled
 from elaswave.base.topology import View
 from elaswave.communicator.dynamic import Communicator
-from elaswave.communicator.group import Group
 from elaswave.communicator.torch_group import check
 from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics, ScriptState
 from elaswave.core.checkpoints import Checkpoints
+from elaswave.core.client import Client
 from elaswave.core.collective_backend import CollectiveBackend
-from elaswave.core.engine import Engine
 from elaswave.core.final_barrier import FinalBarrier
 from elaswave.core.folder_trial import FolderTrial
-from elaswave.core.identity import cpu_limits, digest_of, readable_settings
+from elaswave.core.identity import Offer, cpu_limits, digest_of, readable_settings
+from elaswave.core.interim import InterimMembership
 from elaswave.core.leaving import Leaving
-from elaswave.core.liveness import Liveness
 from elaswave.core.loop_body import LoopBody
 from elaswave.core.main_role import MainRole
+from elaswave.core.member_core import MemberCore, device_of
 from elaswave.core.ownership import CheckpointLeases
 from elaswave.core.replacements import Timings
 from elaswave.core.restart import Restart
-from elaswave.core.views import WorkerViews
+from elaswave.core.views import Recovery
 from elaswave.errors import ConfigError, Dismissed, Faulty
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.worker import arrival, exit_report, successor
 from elaswave.launch.worker.exit_report import exit_status_of, report_of, this_worker
-from elaswave.launch.worker.gpu_claim import gpu_claim
 from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
 from elaswave.run.events import Phase, Recorder, StepPart
-from elaswave.run.run_folder import current_run_folder, mark_begun
+from elaswave.run.run_folder import mark_begun
 from elaswave.state.numerics import threads
 
-if TYPE_CHECKING:
-    from elaswave.core.interim import InterimMembership
-    from elaswave.core.joining import Client
-    from elaswave.core.recovery import Recovery
-
-
-WORLD = "world"  # name of the group of all members
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
 COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
 Probe = Callable[[int, str, Any], None]
@@ -59,24 +51,16 @@ Probe = Callable[[int, str, Any], None]
 there."""
 
 
-Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
-
-
-def _is_first_process(client: "Client") -> bool:
+def _is_first_process(client: Client) -> bool:
     """Return whether this process is the main worker before the training begins; without a launcher, it is."""
     is_alone = client.fileno() is None  # only a launched worker has a socket to an agent
     return is_alone or arrival.starts_as_main()
 
 
-def device_of(config: Config, local_rank: int) -> torch.device:
-    """Return the device of the worker with this local rank."""
-    wanted = config.training.device
-    return device.CPU if wanted == device.CPU.type else device.choose(wanted, gpu_claim.index_for(local_rank))
-
-
-class Member:
+class Member(MemberCore):
     """One worker of a job: its connections (see `joining.connect`), its engine, and its progress.
 
+    It adds to `MemberCore` the parts that are built on that: checkpoints, restarts, leaving, and the main worker.
     Others read its attributes, and change them only through its methods, or through those of its parts.
 
     Attributes:
@@ -84,18 +68,16 @@ class Member:
         starts_as_main: this is the main worker until the training begins.
         stays_in_job: the training has ended, and this process is still a member.
         last_step: the step after which the job ends: `training.steps`, unless the script leaves its loop earlier.
-        has_committed_step: some member has committed a step in this job.
-        agreed_epoch: the number up to which every member has received all views.
     """
 
     def __init__(
         self,
         config: Config,
-        client: "Client",
+        client: Client,
         communicator: Communicator,
         recorder: Recorder,
         probe: Probe | None = None,
-        membership: "InterimMembership | None" = None,
+        membership: InterimMembership | None = None,
     ) -> None:
         """Set up a worker for one training, and subscribe it to new views; its engine is chosen later.
 
@@ -107,22 +89,16 @@ class Member:
             membership: what this process has kept from the script's previous training, if any.
         """
         arrival.on_join()
-        self.config = config
-        self.client = client
-        self.communicator = communicator
-        self.recorder = recorder
+        super().__init__(config, client, communicator, recorder, membership)
         self._probe = probe
-        self.engine = Engine()
         self.body = LoopBody()
-        self._step = 0
         self.loss = float("nan")
         self.last_step = config.training.steps
-        self.run_folder = current_run_folder()
         self.checkpoints = Checkpoints(config, self.run_folder, recorder)
         self.ownership = CheckpointLeases(client, self.checkpoints.run)
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
-        self.folder_trial = FolderTrial(self)
+        self.folder_trial = FolderTrial(self, self.checkpoints)
         self.interim_membership = membership
         self.stays_in_job = False
         self.starts_as_main = _is_first_process(client) if membership is None else membership.is_main
@@ -130,21 +106,14 @@ class Member:
         successor.setup.is_explicit = config.elasticity.script_state is ScriptState.EXPLICIT
         successor.setup.is_of_main = self.starts_as_main
         if membership is not None or not successor.setup.is_running:
-            successor.begin_setup(0 if membership is None else membership.training_index)
-        self.training_index = 0 if membership is None else membership.training_index
-        self.views = WorkerViews() if membership is None else membership.views
-        self.data_identity = ""
+            successor.begin_setup(self.training_index)
         self._offer = None if membership is None else membership.offer
         self.last_recovery: Recovery | None = None if membership is None else membership.last_recovery
         self._is_on_one_machine = False
         self._replayed_size = 0
-        self.has_committed_step = False
-        self.has_finished = False
         self.is_in_with_block = False
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
-        self.agreed_epoch = 0
         self.leaving = Leaving()
-        self.restart = Restart(self)
         self.timings = Timings(recorder.clock)
         self.part_fields: PassFields = {}  # details of the current part of a step, for faults that name them
         self._flushes_denormals = False  # the process flushes denormals to zero until it leaves the job
@@ -152,12 +121,12 @@ class Member:
         self.slow_down: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
         kind = config.elasticity.collectives
         self.collective_backend = CollectiveBackend(kind, communicator, recorder, self.run_folder)
+        self.restart = Restart(self, self.checkpoints, self.collective_backend.faults)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
             if config.model.name == DEEPSPEED_MODEL_NAME:
                 why = "the DeepSpeed engine uses the built-in transport; leave this out"
                 raise ConfigError("elasticity.collectives", str(kind), why)
             check(kind, device.choose(config.training.device, 0))
-        self.liveness = Liveness(config.elasticity, client)
         communicator.watcher = self.liveness
         communicator.is_interrupted_since = client.is_interrupted_since
         self.finish_line = FinalBarrier(self)
@@ -166,40 +135,13 @@ class Member:
         if membership is None and (control := client.fileno()) is not None:
             communicator.attach(control, client.on_readable)
 
-    @property
-    def step(self) -> int:
-        """The last committed step; 0 before the first."""
-        return self._step
-
-    def set_step(self, step: int) -> None:
-        """Set the last committed step, after a commit or after the engine has restored the state of a step.
-
-        A script's own loop does so through `Loop.move_to`.
-        """
-        self._step = step
-
     def set_loss(self, loss: float) -> None:
         """Set the mean loss of the last committed step."""
         self.loss = loss
 
-    def set_begun(self, has_begun: bool) -> None:
-        """Set whether some member has committed a step, as the run folder or the other members tell."""
-        self.has_committed_step = has_begun
-
     def set_replayed_size(self, size: int) -> None:
         """Set the number of workers that had computed the step which this worker replays."""
         self._replayed_size = size
-
-    def set_config(self, config: Config) -> None:
-        """Replace the config by one with what has become known since this worker has connected."""
-        self.config = config
-
-    def set_data_identity(self, identity: str) -> None:
-        """Set the text that tells this training's data from other data. Call it before `identity` is read."""
-        self.data_identity = identity
-
-    def set_engine(self, engine: Engine) -> None:
-        self.engine = engine
 
     def set_body(self, body: LoopBody) -> None:
         self.body = body
@@ -214,11 +156,7 @@ class Member:
             self._flushes_denormals = not threads.are_flushed()
             threads.flush(True, self.device)
 
-    def agree_on_epoch(self, epoch: int) -> None:
-        """Record that every member has received all views up to this one, which they may enter between two steps."""
-        self.agreed_epoch = epoch
-
-    def note_recovery(self, recovery: "Recovery") -> None:
+    def note_recovery(self, recovery: Recovery) -> None:
         self.last_recovery = recovery
 
     def note_machines(self, *, is_only_one: bool) -> bool:
@@ -359,22 +297,6 @@ class Member:
             self.client.report_error(report_of(error).error, lasting=status == EXIT_REFUSED)
 
     @cached_property
-    def device_kind(self) -> str:
-        """The kind of this worker's device.
-
-        A warm spare waits in here until it has a rank, unless it uses the CPU; raises Dismissed if it is not needed.
-        """
-        chosen = device.choose(self.config.training.device, 0)
-        return device.kind(
-            chosen if chosen == device.CPU else device_of(self.config, self.client.wait_for_local_rank()[0])
-        )
-
-    @cached_property
-    def identity(self) -> dict[str, str]:
-        """The settings that must be equal on all members, by name. The data must be known before this is read."""
-        return self.engine.identity()
-
-    @cached_property
     def settings_digest(self) -> str:
         return digest_of(self.identity)
 
@@ -418,47 +340,9 @@ class Member:
         self.engine.note_view(view)
 
     @property
-    def view(self) -> View | None:
-        """The view this worker is in or entering; None before it has a rank."""
-        return self.views.current
-
-    @property
-    def entered_view(self) -> View:
-        """The same as `view`, for a worker that is known to have a rank."""
-        assert self.views.current is not None, "the first recovery enters a view"
-        return self.views.current
-
-    @property
-    def newer_views(self) -> list[View]:
-        """Received views that are newer than `view`, oldest first."""
-        return self.views.newer
-
-    @property
-    def index(self) -> int:
-        """This worker's index among the members of its view."""
-        worker_ids = self.view.worker_ids() if self.view else ()
-        return worker_ids.index(self.client.worker_id)
-
-    @property
-    def rank(self) -> int:
-        return self.client.rank
-
-    @property
     def size(self) -> int:
         """The number of members; in a replay, that of the replayed step."""
         return self._replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
-
-    def newest_epoch(self) -> int:
-        """Return the number of the newest membership view that this worker has received."""
-        return self.views.newest_epoch
-
-    @property
-    def entered_epoch(self) -> int:
-        """The number of the last membership view that this worker has begun to enter; 0 before the first."""
-        return self.views.entered_epoch
-
-    def world(self) -> Group:
-        return self.communicator.group(WORLD)
 
     def reach(self, point: StepPart | Phase) -> None:
         """Report progress to the agent, and trigger an injected fault that is due at this point."""

@@ -18,7 +18,7 @@ from elaswave.state.checkpoint import folders, lease
 from elaswave.state.checkpoint.lease import RECORDS_FOLDER, Lease, NotOwner
 
 if TYPE_CHECKING:
-    from elaswave.core.joining import Client
+    from elaswave.core.client import Client
 
 STORAGE_TIMEOUT_S = 10.0  # for which stalled storage may delay the start, or the end
 RENEWALS_MISSED_MAX = 3  # in a row; one may meet that of the other member

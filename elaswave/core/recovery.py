@@ -5,7 +5,6 @@ Every view is entered in this way: the first one, one after a join or a leave, a
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import compress
 from typing import NamedTuple
 
@@ -17,7 +16,8 @@ from elaswave.core.choice import Choice
 from elaswave.core.collective_backend import gather_rows
 from elaswave.core.joining import patience_for_others_s
 from elaswave.core.main_role import MainReport
-from elaswave.core.member import WORLD, Member
+from elaswave.core.member import Member
+from elaswave.core.member_core import WORLD
 from elaswave.core.replacements import (
     PATIENCE,
     choose_replacement,
@@ -25,6 +25,7 @@ from elaswave.core.replacements import (
     merge_timings,
     wait_for_standby,
 )
+from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
@@ -33,17 +34,6 @@ from elaswave.run.event_fields import Recovered, RecoveryFields
 from elaswave.run.events import Phase
 
 LOST = "lost"  # the cause of a recovery that has interrupted a step
-
-
-@dataclass(slots=True, kw_only=True)
-class Recovery:
-    """One attempt to enter a view, for its event."""
-
-    before: View | None
-    cause: str
-    choice: Choice | None = None  # about a replacement that is on its way
-    reason_of_choice: str = ""
-    phases_s: dict[str, float] = field(default_factory=dict)
 
 
 class RecoveryReport(NamedTuple):

@@ -4,21 +4,18 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.choice import Choice, RecoveryEstimates, decide
+from elaswave.core.client import Client
 from elaswave.core.collective_backend import gather_rows
+from elaswave.core.member_core import MemberCore
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import Fenced
 from elaswave.launch.worker import exit_report, successor
 from elaswave.launch.worker.node_client import NodeClient
-
-if TYPE_CHECKING:
-    from elaswave.core.joining import Client
-    from elaswave.core.member import Member
 
 REMEMBERED = 8  # number of last steps, recoveries and arrivals whose median is taken
 NOT_MEASURED = -1
@@ -140,7 +137,7 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
     return choice, f"{continuing}, which is {comparison}"
 
 
-def wait_for_standby(member: "Member", view: View) -> View | None:
+def wait_for_standby(member: MemberCore, view: View) -> View | None:
     """Wait for a failed worker's replacement; return the membership (view) with it, or None on a timeout. Collective.
 
     The replacement can replay from then on. The members wait only after the first failure in a step: replacements that
@@ -153,7 +150,7 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
     return ReplacementWait.to_save_time(member, min(limits_us) / 1e6).next_view() if max(failure_counts) <= 1 else None
 
 
-def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
+def make_room_if_chosen(client: Client, *, is_last: bool, at_once: bool) -> None:
     """Leave the job if this worker was chosen to give its device to the replacement of the main worker.
 
     That happens when the main worker's node is gone. The replacement is called its successor.

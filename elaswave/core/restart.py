@@ -12,14 +12,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from elaswave.base import outages, patient_reads
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.communicator.group import Group
+from elaswave.communicator.nccl_faults import NcclFaults
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.collective_backend import gather_json
+from elaswave.core.member_core import MemberCore
 from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
@@ -30,9 +32,6 @@ from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import GOES_BACK, Recorder
 from elaswave.run.run_folder import GOING_BACK_FILE, LOST_STATES_FOLDER, of_all_trainings
 from elaswave.state.checkpoint import folders
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
 
 LACKS_WORKERS = "the script needs all its ranks to go on, and no replacement is coming"
 
@@ -60,9 +59,11 @@ class Restart:
         request: the request for which this process was started, until the job has committed a step.
     """
 
-    def __init__(self, member: "Member") -> None:
+    def __init__(self, member: MemberCore, checkpoints: Checkpoints, nccl_faults: NcclFaults) -> None:
         """Read the restart request for which this process was started, if any; without a launcher there is none."""
         self._member = member
+        self._checkpoints = checkpoints
+        self._nccl_faults = nccl_faults
         self._folder = None if member.client.fileno() is None else arrival.first_folder()
         request = patient_reads.wait_out(self._read_request)
         self.request = None if request is None or member.client.worker_id in request.old_workers else request
@@ -86,14 +87,14 @@ class Restart:
     @property
     def finds_last_step(self) -> bool:
         """Whether a restart on this node would lose no step."""
-        checkpoints = self._member.checkpoints
+        checkpoints = self._checkpoints
         newest = checkpoints.newest()
         return (folders.step_of(newest) if newest else checkpoints.origin_step) == self._member.step
 
     @property
     def follows_lost_state(self) -> bool:
         """Whether the job goes back to a checkpoint by itself after a failure that the snapshots don't cover."""
-        return self._member.config.checkpoint.resume == folders.AUTO and self._member.checkpoints.are_on
+        return self._member.config.checkpoint.resume == folders.AUTO and self._checkpoints.are_on
 
     @property
     def checkpoint(self) -> str:
@@ -105,7 +106,7 @@ class Restart:
             return ""
         if self.request.training == self._member.training_index:
             return self.request.checkpoint
-        checkpoints = self._member.checkpoints
+        checkpoints = self._checkpoints
         return "" if checkpoints.newest() is None else str(checkpoints.folder)
 
     # -- the workers that end ----------------------------------------------------------------------------------
@@ -143,7 +144,7 @@ class Restart:
         """
         member = self._member
         has_trained = member.has_committed_step or member.training_index
-        if has_trained and member.collective_backend.faults.has_crashed():
+        if has_trained and self._nccl_faults.has_crashed():
             self.go_back("the state was lost after a crash inside NCCL", error, num_coming=self.num_coming)
         if not (self.follows_lost_state and has_trained):
             raise error
@@ -218,7 +219,7 @@ class Restart:
         """
         member = self._member
         if training == member.training_index:
-            return member.checkpoints, member.recorder
+            return self._checkpoints, member.recorder
         recorder = Recorder((JsonlSink(run_folder, worker_id=member.client.worker_id),), member.recorder.identity)
         checkpoints = Checkpoints(member.config, run_folder, recorder)
         checkpoints.set_training(training)
@@ -262,7 +263,7 @@ class Restart:
         member.set_begun(False)
         view = self._await_view(self.request)
         if view is None and self.request.needs_all:
-            raise LaunchError(f"{LACKS_WORKERS}. {member.checkpoints.advice()}")
+            raise LaunchError(f"{LACKS_WORKERS}. {self._checkpoints.advice()}")
         member.views.agree_on_next(view or member.client.newest_view)
 
     def _await_view(self, request: Request) -> View | None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from elaswave.base.topology import View, absent_from, lost_between
+from elaswave.core.choice import Choice
 from elaswave.errors import Dismissed, Fenced
 from elaswave.launch.worker.exit_report import this_worker
 
@@ -47,6 +48,17 @@ def at_boundary(current: View, received: Sequence[View], agreed_epoch: int) -> V
     """
     first_agreed = next((view for view in received if current.epoch < view.epoch <= agreed_epoch), None)
     return None if first_agreed is None else end_of_interruptions(first_agreed, received)
+
+
+@dataclass(slots=True, kw_only=True)
+class Recovery:
+    """One attempt to enter a view, for its event."""
+
+    before: View | None
+    cause: str
+    choice: Choice | None = None  # about a replacement that is on its way
+    reason_of_choice: str = ""
+    phases_s: dict[str, float] = field(default_factory=dict)
 
 
 @dataclass(slots=True)

@@ -4,20 +4,18 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from elaswave.base.clock import Deadline
 from elaswave.base.formatting import duration
 from elaswave.base.topology import View
 from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
+from elaswave.core.member_core import MemberCore
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Waiting
 from elaswave.run.events import StepPart
-
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
 
 NOT_WAITING = -1.0  # in place of the seconds that a worker has waited
 POLL_S = 0.02
@@ -46,7 +44,7 @@ class ReplacementWait:
             it is part of a recovery.
     """
 
-    def __init__(self, member: "Member", survivors: Callable[[], Group], patience_s: float | None = None) -> None:
+    def __init__(self, member: MemberCore, survivors: Callable[[], Group], patience_s: float | None = None) -> None:
         """Prepare the surviving workers' joint wait for the replacements of failed ones."""
         self._member = member
         self._survivors = survivors
@@ -57,7 +55,7 @@ class ReplacementWait:
         self._informs_user = False  # true on the survivor that has waited longest, as rank 0 may have just joined
 
     @classmethod
-    def to_save_time(cls, member: "Member", patience_s: float) -> Self:
+    def to_save_time(cls, member: MemberCore, patience_s: float) -> Self:
         """Return a wait of all members that only saves time, as they could also go on without the replacements."""
         return cls(member, member.world, patience_s)
 
@@ -158,7 +156,7 @@ class ReplacementWait:
 
 
 def wait_alone(
-    member: "Member", is_over: Callable[[], object], pause: Callable[[], None], limit_s: float = math.inf
+    member: MemberCore, is_over: Callable[[], object], pause: Callable[[], None], limit_s: float = math.inf
 ) -> bool:
     """Call `pause` until `is_over`, in a wait for replacements that needs no agreement with the other survivors.
 
@@ -172,19 +170,19 @@ def wait_alone(
     return True
 
 
-def poll_views(member: "Member") -> None:
+def poll_views(member: MemberCore) -> None:
     """Wait a moment, or until a newer view has arrived."""
     with suppress(DeadlineExceeded):
         member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
 
 
-def poll_peers(member: "Member") -> None:
+def poll_peers(member: MemberCore) -> None:
     """Wait a moment for messages, without being taken for hung. Raises PeerLost."""
     show_progress(member)
     member.communicator.poll(POLL_S)
 
 
-def show_progress(member: "Member") -> None:
+def show_progress(member: MemberCore) -> None:
     """Report progress to the agent and the peers, so that a member that waits isn't taken for hung."""
     if not member.has_finished:
         member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # this point has the longest timeout

@@ -18,7 +18,7 @@ from elaswave.base.device import AUTO, CPU
 from elaswave.base.patches import Patch
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
-from elaswave.core.member import WORLD
+from elaswave.core.member_core import WORLD
 from elaswave.engines.deepspeed.internals import DEEPSPEED_INTERNALS
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.late_compiler import import_compiler

@@ -19,9 +19,10 @@ from elaswave.core.collective_backend import gather_json
 from elaswave.core.loop_body import LoopBody
 from elaswave.core.main_worker import restart_with_main_worker, try_restart
 from elaswave.core.member import Member
-from elaswave.core.recovery import Recovery, recover
+from elaswave.core.recovery import recover
 from elaswave.core.shared_reads import read_once
 from elaswave.core.step import change_members, exchange_reports
+from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_progress, wait_alone
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import Attempt

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.communicator.group import GroupSpec
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.member import WORLD
+from elaswave.core.member_core import WORLD
 from elaswave.core.step import report_holders
 from elaswave.errors import Unrecoverable
 from elaswave.launch import write_sandbox
