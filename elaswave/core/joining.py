@@ -147,7 +147,7 @@ def take_rank(member: Member) -> None:
     member.set_begun(has_begun(member.run_folder))  # perhaps while this worker waited as a spare
     this_worker.has_joined_late |= is_new_member and member.has_committed_step
     view = client.newest_view
-    recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())
+    member.sign_events(rank=client.rank)
     if not member.has_committed_step and client.rank == min(view.ranks()):
         run = config.run  # its name is that of the run folder, unless the config sets one
         name = run.name if "name" in run.model_fields_set else name_of(member.run_folder) or run.name

@@ -321,6 +321,10 @@ class Member(MemberCore):
             self.has_committed_step = True
             background.write((self.run_folder, mark_begun), partial(mark_begun, self.run_folder), retries=True)
 
+    def sign_events(self, **fields: int) -> None:
+        """Put this worker's id, its pid and these further fields into all its events from now on."""
+        self.recorder.identity.update(**fields, worker_id=self.client.worker_id, pid=os.getpid())
+
     def log_values(self, values: Mapping[str, float]) -> None:
         self.recorder.emit(Metrics, step=self.step, **values)
 

@@ -1,6 +1,5 @@
 """A process without the state on its way into the job: it waits as a standby, joins, and reports its replay."""
 
-import os
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -148,7 +147,7 @@ class Newcomer:
         client.reconnect(Deadline(member.config.elasticity.wait_for_workers_s))
         member.communicator.open(client.worker_id)
         member.communicator.attach(client.fileno(), client.on_readable)
-        member.recorder.identity.update(worker_id=client.worker_id, pid=os.getpid())
+        member.sign_events()
         return True
 
 

@@ -57,7 +57,7 @@ def test_a_pipeline_shows_every_part_of_its_steps_with_its_operators():
     assert ranges[StepPart.BACKWARD] >= STEPS * BATCHES  # the gradients of the weights may have a pass of their own
     assert {ranges[part] for part in {*StepPart} - {StepPart.FORWARD, StepPart.BACKWARD}} == {STEPS}
     forward = next(event for event in profiler.events() if event.name == "elaswave::forward")
-    assert "aten::linear" in {child.name for child in forward.cpu_children}
+    assert "aten::mse_loss" in {child.name for child in forward.cpu_children}
 
 
 def test_a_recovery_shows_its_phases_in_their_order():
