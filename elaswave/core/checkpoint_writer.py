@@ -16,9 +16,9 @@ from elaswave.communicator.group import Group
 from elaswave.core.checkpoint_outcomes import CheckpointOutcomes, PartReport, PartState, SaveReport, decide
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
-from elaswave.launch.telling import tell_error
 from elaswave.run.event_fields import UNSAVED, Checkpoint
 from elaswave.run.events import Recorder
+from elaswave.run.telling import tell_error, tell_warning
 from elaswave.state.checkpoint import storage
 from elaswave.state.checkpoint.folders import Outcome, UnseenPart
 
@@ -121,7 +121,7 @@ class CheckpointWriter:
             self.saved_step = max(self.saved_step, outcome.step)
             if outcome.problem is not None:
                 message = f"older checkpoints than {outcome.path} were not deleted: {outcome.problem}"
-                tell_error(self._recorder, message, is_warning=True)
+                tell_warning(self._recorder, message)
         elif outcome.part is not None or outcome.problem is not None:
             self._parts[save.step] = save, outcome
 
@@ -148,7 +148,7 @@ class CheckpointWriter:
         self._pending_step = step
         self._interrupted_step = 0
         if self._interruption:
-            tell_error(self._recorder, self._interruption, is_warning=True)
+            tell_warning(self._recorder, self._interruption)
             self._interruption = ""
 
     def note_failure(self) -> None:

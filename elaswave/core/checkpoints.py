@@ -30,10 +30,10 @@ from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, short_path
 from elaswave.launch.stop_deadline import StopEstimate
-from elaswave.launch.telling import tell_error
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp
+from elaswave.run.telling import tell_warning
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
@@ -254,7 +254,7 @@ class Checkpoints(CheckpointWriter):
         if not self.keeps_only_last:
             super()._tell_failure(message)
             return
-        tell_error(self._recorder, message, is_warning=True)
+        tell_warning(self._recorder, message)
 
     def stop_message(self, step: int) -> str:
         """Return the message for a job that has stopped after `step`: how to resume, or that it was not saved."""

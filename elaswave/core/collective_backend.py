@@ -21,7 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple
-from itertools import starmap
+from itertools import chain, starmap
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -39,10 +39,10 @@ from elaswave.communicator.nccl_faults import NcclFaults
 from elaswave.communicator.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.launch.telling import tell_error
 from elaswave.run.event_fields import GROUP_FAILED, CommitFields
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
+from elaswave.run.telling import tell_warning
 
 
 def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
@@ -69,6 +69,7 @@ Carrying = Group | TorchGroup | DeviceGroup
 Via = Callable[[Group], Carrying]  # group -> the backend for its tensors
 
 FAILURES_MAX = 3  # after so many failed process groups, use the built-in transport until the membership changes
+ERRORS_MAX = 4  # distinct errors in the message about a failure
 PROVED_STEPS = 2  # NCCL may take over late in the first one, and that one's snapshot travels in the second
 SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier failures are forgotten
 VIEW_S = 2 * LEFT_BEHIND_S  # after a process group fails, wait this long for news of a failed member
@@ -78,6 +79,7 @@ FORMING_PAUSES_S = (0.1, 0.2, 0.5, 1.0, *[2.0] * int(2 * FORM_TIMEOUT_S))
 FORMING_POLL_S = 0.02
 LOOPBACK = "127.0.0.1"
 FALLS_BACK = "The job falls back to the built-in transport"
+UNTIL_CHANGE = "keeps it until a worker joins or leaves"
 FOR_GOOD = (
     "keeps it for the rest of the run. Its tensors pass through the host, so a large model's steps may take 10 to 50 "
     f"times as long. Check the GPUs with `elaswave doctor`; {NCCL_FAULTS_FOLDER}/ in the run folder keeps NCCL off"
@@ -139,6 +141,7 @@ class CollectiveBackend:
         self._has_staged = False  # tensors of a device have taken the built-in transport since the last commit
         self._agreed = False  # all members have agreed that their process groups are ready
         self._failures = 0
+        self._untold_errors: list[str] = []  # of this member's process groups, until the members next meet
         self._successes = 0
         self._edits = -1  # the communicator's `edit_count` for which the process groups were made
         self._members: tuple[str, ...] = ()  # the members that `_failures` were counted for
@@ -244,7 +247,7 @@ class CollectiveBackend:
         )
         have_failed, have_enqueued, steps_to_prove = zip(*rows, strict=True)
         if any(have_failed):
-            self._fail(why)
+            self._fail(everyone, why)
         elif wrong_collectives := summaries["wrong"]:
             self.faults.note_wrong_results()
             self._disable_nccl_for_run(
@@ -362,7 +365,7 @@ class CollectiveBackend:
     def prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
         """Advance the initialization of torch's process groups; return whether all members use them now. Collective."""
         if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
-            tell_error(self._recorder, why)
+            tell_warning(self._recorder, why)
         self._kind = resolve(self._kind, device)
         if self._kind is Collectives.LINKS or everyone.size == 1:
             return False
@@ -418,7 +421,7 @@ class CollectiveBackend:
             if not self._compare_samples(everyone, why):
                 return None
         elif any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
-            self._fail(why)
+            self._fail(everyone, why)
             return None
         self.used = self._kind
         self._count_success()
@@ -494,7 +497,7 @@ class CollectiveBackend:
                     local_groups[name].add_entries(news)
         all_states = {state for report in rows for state in report["states"]}
         if all_states - {"", TorchGroup.READY}:
-            self._fail("; ".join(sorted(set(states) - {"", TorchGroup.READY})))
+            self._fail(everyone, "; ".join(sorted(set(states) - {"", TorchGroup.READY})))
             return False
         waiting = Counter((name, size) for report in rows for name, size in report["upcoming"])
         due = {(name, size) for (name, size), count in waiting.items() if count >= size}
@@ -514,12 +517,13 @@ class CollectiveBackend:
         failures = self._failures if everyone.members == self._members else 0
         by_nccl = self._kind is Collectives.NCCL
         why_not = self._why_ruled_out or (self.faults.why_ruled_out() if by_nccl else "")
-        rows = gather_json(everyone, [failures, serial(device) if by_nccl else "", why_not])
-        all_failures, gpus, reasons = zip(*rows, strict=True)
+        rows = gather_json(everyone, [failures, serial(device) if by_nccl else "", why_not, *self._untold_errors])
+        all_failures, gpus, reasons = zip(*(row[:3] for row in rows), strict=True)
         self._members = everyone.members
         self._failures = max(all_failures)
         self._successes = 0
         self._unconfirmed = []
+        self._tell_errors(everyone, [row[3:] for row in rows])
         if any(reasons):
             self._disable_nccl_for_run(everyone, max(reasons))  # any nonempty reason, but the same on all members
         elif len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
@@ -539,8 +543,11 @@ class CollectiveBackend:
 
     def _give_up(self, everyone: Group, why: str) -> None:
         """Use the built-in transport until the membership changes, and let the first member say why."""
+        self.end()
+        self.used = Collectives.LINKS
         self._failures = FAILURES_MAX  # at this count, no process group is tried again
-        self._fail(why if everyone.rank == 0 else "")
+        if why and everyone.rank == 0:
+            self._tell_failure(why, UNTIL_CHANGE)
 
     def _can_all_form(self, everyone: Group) -> bool:
         """Return whether every member can join a new process group. Collective.
@@ -566,23 +573,34 @@ class CollectiveBackend:
         peers = self._is_all_to_all(group), self.partners_in(group)
         self._groups[group.members] = TorchGroup(group, self._kind, device, host, *peers)
 
-    def _fail(self, why: str) -> None:
-        """Abandon the process groups for the built-in transport, and count a failure; a nonempty `why` is reported."""
+    def _fail(self, everyone: Group, why: str) -> None:
+        """Abandon the process groups for the built-in transport, and count and report a failure. Collective.
+
+        `why` is this member's error, if it had one.
+        """
         self.end()
         self.used = Collectives.LINKS
         self._count_failure(why)
+        self._tell_errors(everyone, gather_json(everyone, self._untold_errors))
 
     def _count_failure(self, why: str) -> None:
-        """Count a failure of the process groups towards `FAILURES_MAX`, and report `why` unless it is empty."""
+        """Count a failure of the process groups towards `FAILURES_MAX`, and keep a nonempty `why` to report it."""
         self._failures += 1
         self._successes = 0
         if why:
-            then = "tries again" if self._failures < FAILURES_MAX else "keeps it until a worker joins or leaves"
-            self._tell_failure(why, then)
+            self._untold_errors.append(why)
+
+    def _tell_errors(self, everyone: Group, errors_by_member: Sequence[Sequence[str]]) -> None:
+        """Let the first member report the errors of all in one message, as a failure reaches most of them."""
+        self._untold_errors = []
+        errors = list(dict.fromkeys(chain.from_iterable(errors_by_member)))
+        if errors and everyone.rank == 0:
+            then = "tries again" if self._failures < FAILURES_MAX else UNTIL_CHANGE
+            self._tell_failure("; ".join(errors[:ERRORS_MAX]), then)
 
     def _tell_failure(self, why: str, then: str) -> None:
         fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
-        tell_error(self._recorder, f"{fails}. {FALLS_BACK}, and {then}", reason=GROUP_FAILED)
+        tell_warning(self._recorder, f"{fails}. {FALLS_BACK}, and {then}", reason=GROUP_FAILED)
 
     def event_fields(self) -> CommitFields:
         """Return the commit event's field that names the backend, and reset the tracking for the next step.

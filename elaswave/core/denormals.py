@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from elaswave.config import DENORMALS_MARK, Denormals
-from elaswave.launch.telling import tell_error
+from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ def choose_denormals(member: "Member", before: Denormals) -> None:
         treatment = Denormals.KEEP
         if member.rank == min(member.client.newest_view.ranks()):
             text = "this processor can't flush denormals to zero: a run on one that can has other results"
-            tell_error(member.recorder, text)
+            tell_warning(member.recorder, text)
     training = training.model_copy(update={"denormals": treatment})
     member.set_config(member.config.model_copy(update={"training": training}))
     if treatment is Denormals.FLUSH:

@@ -40,8 +40,9 @@ from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.worker import arrival, exit_report, successor
 from elaswave.launch.worker.exit_report import exit_status_of, report_of, this_worker
 from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
-from elaswave.run.events import Phase, Recorder, StepPart
+from elaswave.run.events import Phase, Recorder, Severity, StepPart
 from elaswave.run.run_folder import mark_begun
+from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
 
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
@@ -236,8 +237,8 @@ class Member(MemberCore):
         """
         device.enter(chosen, exactly=self.is_exact, replaces=replaces)
         if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
-            self.recorder.emit(
-                Error, message=f"gradient accumulation and digests take longer on {chosen} than necessary: {why}"
+            tell_warning(
+                self.recorder, f"gradient accumulation and digests take longer on {chosen} than necessary: {why}"
             )
 
     def check_placement(self, parameters: Iterable[torch.Tensor]) -> None:
@@ -283,7 +284,9 @@ class Member(MemberCore):
         if self.has_left:
             return
         self.explain_error(error)
-        self.recorder.emit(Error, message=f"{type(error).__name__}: {exit_report.text_of(error)}")
+        self.recorder.emit(
+            Error, message=f"{type(error).__name__}: {exit_report.text_of(error)}", severity=Severity.ERROR
+        )
         if isinstance(error, SystemExit) and this_worker.computed_step >= 0:
             exit_report.send(error)  # Python calls no hook for it
         elif this_worker.is_unedited and exit_report.is_refusal(error):

@@ -29,9 +29,9 @@ from elaswave.core.views import Recovery
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
-from elaswave.launch.telling import tell_error
 from elaswave.run.event_fields import Recovered, RecoveryFields
 from elaswave.run.events import Phase
+from elaswave.run.telling import tell_warning
 
 LOST = "lost"  # the cause of a recovery that has interrupted a step
 
@@ -216,7 +216,7 @@ def _warn_of_one_machine(member: Member, view: View) -> None:
     if member.note_machines(is_only_one=is_only_one) and member.world().rank == 0:
         text = "all workers are on one machine now, and the state is lost with it: start some of them on another"
         advice = "" if member.config.checkpoint.every_steps else ", or set checkpoint.every_steps"
-        tell_error(member.recorder, text + advice)
+        tell_warning(member.recorder, text + advice)
 
 
 def rearrange(member: Member, cause: str) -> None:

@@ -25,12 +25,12 @@ from elaswave.core.member_core import MemberCore
 from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.launch.telling import tell_user
 from elaswave.launch.worker import arrival, hidden_output, sandbox_hooks
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink
-from elaswave.run.events import GOES_BACK, Recorder
+from elaswave.run.events import GOES_BACK, Recorder, Severity
 from elaswave.run.run_folder import GOING_BACK_FILE, LOST_STATES_FOLDER, of_all_trainings
+from elaswave.run.telling import tell
 from elaswave.state.checkpoint import folders
 
 LACKS_WORKERS = "the script needs all its ranks to go on, and no replacement is coming"
@@ -195,8 +195,7 @@ class Restart:
             who = f"training {training + 1}" if training else "the job"
             message = f"{why}; {who} goes back to {where}"
             fields = {"step": member.step, "to": step, "epoch": member.entered_epoch}
-            recorder.emit(WentBack, message=message, has_lost_state=True, **fields)
-            tell_user(message)
+            tell(recorder, WentBack, message=message, severity=Severity.WARNING, has_lost_state=True, **fields)
             if not self.follows_lost_state:  # otherwise the settings tell that trainings resume
                 self._note_going_back(earlier_folders, message)
         self.end_process()
@@ -207,7 +206,13 @@ class Restart:
             checkpoints, recorder = self._of_training(training, run_folder)
             step = 0 if (newest := checkpoints.newest()) is None else folders.step_of(newest)
             recorder.emit(
-                WentBack, message=message, has_lost_state=True, step=step, to=step, epoch=self._member.entered_epoch
+                WentBack,
+                message=message,
+                severity=Severity.WARNING,
+                has_lost_state=True,
+                step=step,
+                to=step,
+                epoch=self._member.entered_epoch,
             )
             recorder.close()
 

@@ -11,7 +11,6 @@ from elaswave.config import Config
 from elaswave.core import interim
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
-from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.launch.worker import exit_report, foreign_launcher
 from elaswave.reports import sinks as extras
 from elaswave.reports.console import PlainProgress
@@ -28,6 +27,7 @@ from elaswave.reports.sinks import (
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.run_folder import CONFIG_FILE, FIRST_RUN_FOLDER, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
+from elaswave.run.telling import is_followed
 from elaswave.state.checkpoint.folders import AUTO
 
 _resumed: set[tuple[str, str]] = set()
@@ -86,7 +86,7 @@ def open_recorder(
             sinks.append(BackgroundSink(SafeSink(TensorBoard(folder))))
     if config.run.opentelemetry:
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
-    if config.run.progress and os.environ.get(FOLLOWED_VARIABLE) != "1":
+    if config.run.progress and not is_followed():
         knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
         total_steps = config.training.steps if knows_steps else 0
         sinks.append(PlainProgress(total_steps, samples_per_step=config.training.train_batch_size))

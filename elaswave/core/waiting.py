@@ -13,9 +13,9 @@ from elaswave.communicator.group import Group
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import DeadlineExceeded, PeerLost
-from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Waiting
-from elaswave.run.events import StepPart
+from elaswave.run.events import Recorder, Severity, StepPart
+from elaswave.run.telling import tell
 
 NOT_WAITING = -1.0  # in place of the seconds that a worker has waited
 POLL_S = 0.02
@@ -150,9 +150,8 @@ class ReplacementWait:
     def _emit(self, message: str, waited_s: float | None = None) -> None:
         """Record the start of the wait, or with `waited_s` its end, as an event; one survivor tells the user."""
         member = self._member
-        member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
-        if self._informs_user:
-            tell_user(message)
+        record = tell if self._informs_user else Recorder.emit
+        record(member.recorder, Waiting, step=member.step, message=message, severity=Severity.INFO, waited_s=waited_s)
 
 
 def wait_alone(

@@ -82,6 +82,7 @@ def test_links_do_what_a_process_group_fails_to_do():
 
         class Sink:
             def emit(self, event):
+                assert event["severity"] == "warning"
                 messages.append(event["message"])
 
         group = me.enter()
@@ -90,8 +91,8 @@ def test_links_do_what_a_process_group_fails_to_do():
             steps(me, collective_backend, group, Collectives.GLOO)
 
             def fails(via: Via, group=group) -> torch.Tensor:
-                if via(group) is not group and me.rank == 0:
-                    raise RuntimeError("out of order")
+                if via(group) is not group:
+                    raise RuntimeError("out of order" if me.rank == 0 else "no peer")
                 return add_up(group, numbers(me.rank), via)
 
             found = collective_backend.carry(group, [group], CPU, fails)
@@ -106,12 +107,10 @@ def test_links_do_what_a_process_group_fails_to_do():
         ranks.view(range(2))
         told = ranks.result(0)
         assert len(told) == 3
-        assert (
-            "'gloo' fails: RuntimeError: out of order. The job falls back to the built-in transport, and tries again"
-            in told[0]
-        )
+        assert "'gloo' fails: RuntimeError: out of order; RuntimeError: no peer. The job falls back" in told[0]
+        assert told[0].endswith("to the built-in transport, and tries again")
         assert "keeps it until a worker joins or leaves" in told[2]
-        ranks.result(1)
+        assert ranks.result(1) == []
 
 
 def test_groups_that_do_not_end_are_told_and_a_new_one_forms_behind_them():

@@ -52,8 +52,9 @@ from elaswave.core.recheck.verdict import (
     wrong_shares,
 )
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
-from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Wrong
+from elaswave.run.events import Recorder, Severity
+from elaswave.run.telling import tell
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
 
@@ -507,9 +508,12 @@ class CorruptionChecker:
         finding = ruling.finding
         if finding is None or ruling.suspect is None:
             return
-        self._member.recorder.emit(
+        record = Recorder.emit if ruling.ends_job else tell
+        record(
+            self._member.recorder,
             Wrong,
             message=ruling.message,
+            severity=Severity.ERROR if ruling.ends_job else Severity.WARNING,
             cause=str(Cause.UNDECIDED if ruling.ends_job else finding.verdict.cause),
             what=str(finding.subject),
             step=finding.step,
@@ -521,8 +525,6 @@ class CorruptionChecker:
             host=ruling.suspect.host,
             device=ruling.suspect.device,
         )
-        if not ruling.ends_job:
-            tell_user(ruling.message)
 
 
 def _docket_after(docket: CorruptionCheckState, finding: Finding) -> CorruptionCheckState:

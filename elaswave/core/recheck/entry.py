@@ -29,7 +29,8 @@ from elaswave.state.numerics.digests import digest_of_all, flat
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
-from elaswave.launch.telling import tell_user
+from elaswave.run.events import Severity
+from elaswave.run.telling import tell
 
 BARRED = "barred"  # a folder in the run folder, with a file for each device
 BURN_IN = "burn-in"  # key in a worker's address
@@ -103,9 +104,11 @@ def check_entry(member: "Member", view: View) -> None:
         return
     host = socket.gethostname()
     message = describe_failed_burn_in(member.rank, host, len(digests) - 1)
-    member.recorder.emit(
+    tell(
+        member.recorder,
         Wrong,
         message=message,
+        severity=Severity.WARNING,
         cause=str(Cause.PROCESSOR),
         what=BURN_IN,
         step=member.step,
@@ -114,7 +117,6 @@ def check_entry(member: "Member", view: View) -> None:
         host=host,
         device=str(device.CPU),
     )
-    tell_user(message)
     bar_device(member)
     raise Faulty("the worker's processor has computed a wrong round of the burn-in")
 

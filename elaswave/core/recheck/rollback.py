@@ -18,8 +18,9 @@ from typing import NoReturn
 from elaswave.core.member import Member
 from elaswave.core.recheck.search import Search
 from elaswave.core.restart import Request
-from elaswave.launch.telling import tell_user
 from elaswave.run.event_fields import Reviewed, WentBack
+from elaswave.run.events import Severity
+from elaswave.run.telling import tell
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
@@ -144,8 +145,14 @@ class CorruptionRollback:
                 "there is no older checkpoint to roll back to. To be sure, repeat the run, and compare both with "
                 "`elaswave verify`"
             )
-        self._member.recorder.emit(Reviewed, message=message, first_wrong=first_wrong, doubtful_from=doubtful_from)
-        tell_user(message)
+        tell(
+            self._member.recorder,
+            Reviewed,
+            message=message,
+            severity=Severity.INFO if doubtful_from is None else Severity.WARNING,
+            first_wrong=first_wrong,
+            doubtful_from=doubtful_from,
+        )
 
     # -- the workers that end ----------------------------------------------------------------------------------
 
@@ -169,8 +176,15 @@ class CorruptionRollback:
         member.restart.ask(request)
         if speaks:
             message = f"rolls back: all workers restart, and repeat steps {origin + 1} to {search.last} to verify them"
-            member.recorder.emit(WentBack, message=message, step=member.step, to=origin, epoch=member.entered_epoch)
-            tell_user(message)
+            tell(
+                member.recorder,
+                WentBack,
+                message=message,
+                severity=Severity.WARNING,
+                step=member.step,
+                to=origin,
+                epoch=member.entered_epoch,
+            )
 
     def leave(self, *, removes_newer: bool) -> NoReturn:
         """End this process for the rollback's restart.

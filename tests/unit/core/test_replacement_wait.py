@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from elaswave.base.log import worker_log
 from elaswave.core import waiting
 from elaswave.core.waiting import NOT_WAITING, ReplacementWait
 from elaswave.run.events import Recorder
@@ -30,7 +31,7 @@ class Survivor:
         self.group = SimpleNamespace(rank=rank)
         self.wait = ReplacementWait(member, lambda: self.group)
         monkeypatch.setattr(waiting, "gather_json", self._gather)
-        monkeypatch.setattr(waiting, "tell_user", self.lines.append)
+        monkeypatch.setattr(worker_log, "log", lambda _, line: self.lines.append(line))
 
     def _gather(self, group, own_row):
         rows = [[*self.other.values()]]
