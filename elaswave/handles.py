@@ -150,7 +150,7 @@ class PipelineCalls:
         So is a committed step, if a failure has cut the script's code after it short. It is not trained again, and the
         script's variables are set back first: see docs/replacements.md#in-a-pipeline.
 
-        Call it on every worker. A spare waits in here until it is needed. A worker that leaves early, or is never
+        Call it on every worker. A standby waits in here until it is needed. A worker that leaves early, or is never
         needed, exits in here: code after the loop runs only on workers that have the trained weights.
 
         Example:

@@ -99,7 +99,7 @@ class Job(PipelineJob, FormerNames):
 
     @property
     def device(self) -> "torch.device":
-        """This worker's device. On an accelerator, a spare blocks here until it gets a failed worker's rank and device.
+        """This worker's device. On an accelerator, a standby blocks here until it gets a failed worker's place.
 
         Example:
             model.to(job.device)

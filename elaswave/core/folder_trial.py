@@ -1,11 +1,14 @@
 """Tries a job's folders before its first step: whether each node can write there, and sees the files of the others.
 
-A job that could never complete a checkpoint is refused. What only may cost one is a warning, and delays no step.
+What only may cost a checkpoint is a warning, and delays no step.
 
-A node writes, renames, links, overwrites and deletes a small file. The job is also refused if one node that writes
-parts can rename folders, while another can't. A node that can't delete files, or that writes no part, only gets a
-warning. Storage that doesn't answer within 20 s isn't judged. `elaswave doctor` tries the parent of the run folders on
-one machine, and `checkpoint.folder` if `ELASWAVE_CHECKPOINT_FOLDER` or `ELASWAVE_SETTINGS` names it.
+## Limits (checkpoints): The trial of folders
+
+Before the first step, each node writes, renames, links, overwrites and deletes a small file. A job that could never
+complete a checkpoint is refused, also if one node that writes parts can rename folders, while another can't. A node
+that can't delete files, or that writes no part, only gets a warning. Storage that doesn't answer within 20 s isn't
+judged. `elaswave doctor` tries the parent of the run folders on one machine, and `checkpoint.folder` if
+`ELASWAVE_CHECKPOINT_FOLDER` or `ELASWAVE_SETTINGS` names it.
 
 Nodes that join later are not tried, so their problems show at the next checkpoint.
 """

@@ -2,6 +2,8 @@
 
 A digest decides. A few readable settings come with it, to tell the user what differs.
 
+## Limits (launching): What must be equal on all workers
+
 These things are compared:
 
 - The releases of torch and Python; not other packages, or environment variables.

@@ -2,6 +2,8 @@
 
 If that member can't read it, all raise its error.
 
+## Limits (checkpoints): What a resume verifies and reads
+
 Before a job resumes from a folder's newest checkpoint, one worker verifies its checksums, and that its pieces cover
 every tensor. Each shard is then read by one worker. The unsharded state, the list of pieces, and a shard that replicas
 have in common are read once, and passed on. So all workers together read a checkpoint about twice, whatever their

@@ -3,6 +3,8 @@
 The formulas follow the code of loops of one's own, for AdamW with float32 weights and bfloat16 autocast. Sizes are in
 bytes, of one worker. None of the times has been measured on GPUs.
 
+## Limits (GPUs and memory): What `plan` counts
+
 Activations aren't included, nor what Python, torch and checkpoints need. "No NCCL" is the built-in transport, through
 host memory. Settings such as `training.numerics` and `snapshot.copies` count. These are the bytes per parameter, for n
 workers:

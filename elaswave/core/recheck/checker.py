@@ -3,6 +3,8 @@
 An engine computes the batches and compares their digests. A mismatch starts an *inquiry*, which repeats the batch on
 all workers. They prepare a *ruling* together, and enforce it once they have agreed that none has failed meanwhile.
 
+## Limits (checks): What is checked for silent data corruption
+
 What is compared, and when:
 
 - A batch's gradients: in random steps, in a run's third step, and in a new worker's first. In a pipeline that needs

@@ -14,7 +14,11 @@ After a recovery, a worker whose block was cut short goes back to a snapshot, an
 main worker, if the last one has not come to the meeting. A committed step is not trained again. If the worker that must
 repeat code has left its loop, all workers restart from a checkpoint that is one body behind.
 
-What a script must know:
+Read next:
+- `body` has the meetings, and what follows a recovery. `progress` decides there.
+- `variables` has the snapshots, and gives them to new workers and checkpoints.
+
+## Limits (pipelines): The variables of a pipeline's script
 
 - A new worker gets numbers, texts, containers, tensors, random generators and the attributes of the script's objects.
   It doesn't get new objects or the position of an iterator; these are named after 1, 2, 4, 8 ... steps. Nor does it get
@@ -26,8 +30,4 @@ What a script must know:
   half of `elasticity.collective_timeout_s`.
 - A run that resumes after a `break` repeats the last body, and so decides anew.
 - With `elasticity.script_state=off` or `explicit`, nothing is sent or repeated.
-
-Read next:
-- `body` has the meetings, and what follows a recovery. `progress` decides there.
-- `variables` has the snapshots, and gives them to new workers and checkpoints.
 """

@@ -109,7 +109,7 @@ class Job(Handle):
     def attempts(self) -> Iterator["Attempt"]:
         """Iterate over the steps. A step that a failure interrupts is yielded again.
 
-        Call it on every worker. A spare waits in here until it is needed. A worker that leaves early, or is never
+        Call it on every worker. A standby waits in here until it is needed. A worker that leaves early, or is never
         needed, exits in here: code after the loop runs only on workers that have trained to the end.
         """
         return offer_steps(self.member, lambda: Attempt(self._training))

@@ -6,6 +6,11 @@ has given it. So it has the hooks, schedulers and iterators that the others have
 Most steps change nothing but values. Healthy workers find these by `inspection`, and a replay skips them. If that goes
 wrong, as `verification` or an error shows, `fallback` starts again with another mode. `replay` is the loop's interface.
 
+`inspection` decides by `variables/structure` which steps are skipped. Around a call of `next`, `variables/stack` finds
+the loops, `operands` reads them, and `counters` sets them.
+
+## Limits (replacements): What a replay gets
+
 A replay runs the script's beginning, and the first and last step of each loop. With a prepared loader each pass
 over the loader is a loop, also if a generator cycles it. Each past loop costs two steps, the code between the loops,
 and a rank's share of each evaluation. A replay that advances never times out, and prints its progress. All workers of a
@@ -16,14 +21,11 @@ resumed run replay at once. In a replay, the script gets:
 - from `step["loss"]`, `step.collected`, `job.share`, `job.on_main` and a framework's evaluations, the recorded results;
 - from `step.once`, the result of the first batch that came to that line;
 - from `item()`, `tolist()`, `numpy()`, `float(t)` and `if t:` outside of batches, the recorded numbers;
-- from `job.is_main`, False; but see `loop/succession`.
+- from `job.is_main`, False.
 
 `time.sleep`, `torch.compile` and `optimizer.step()` are skipped. A new worker then joins between two steps, and gets
 what was given to `job.keep`. All other values are compared, and sent if they differ, such as an average of the weights.
 The events `replayed` and `variables` have the details.
-
-`inspection` decides by `variables/structure` which steps are skipped. Around a call of `next`, `variables/stack` finds
-the loops, `operands` reads them, and `counters` sets them.
 
 A replay has these limits:
 

@@ -2,6 +2,8 @@
 
 A unit is a group of parameters that FSDP2 gathers together.
 
+## Limits (sharded models): Options of FSDP2
+
 These features raise an error:
 
 - `shard_placement_fn`. Use the default.

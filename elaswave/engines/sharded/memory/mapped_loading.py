@@ -1,5 +1,7 @@
 """Lets `fully_shard` read only this worker's shard of a parameter that is mapped from a file, and notes that file.
 
+## Limits (sharded models): Loading weights that are converted
+
 A framework's arguments, or Accelerate's variables, may ask for FSDP or ZeRO before the model is loaded. Weights that
 transformers then casts, fuses or quantizes on the CPU are written to `TMPDIR`, one at a time. So are those that the
 script casts. Each process converts all of them, but a node stores them once, until the job ends. If `TMPDIR` has no

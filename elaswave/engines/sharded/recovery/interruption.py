@@ -2,6 +2,8 @@
 
 That place decides when the recovery begins, and whether the script can go on afterwards.
 
+## Limits (sharded models): Failures after a sharded loop
+
 After the loop, within the `with` block, these calls survive a failure: `job.share`, `full_tensor()`,
 `get_model_state_dict`, `get_optimizer_state_dict`, `dcp.save`, norms and sums. The job saves a checkpoint and ends with
 status 1 if a worker fails there:

@@ -1,5 +1,7 @@
 """Saves the last committed step, and ends or restarts a sharded job whose script can't go on after a failure.
 
+## Limits (sharded models): When all workers of a sharded model restart
+
 If the script raises an error in an interrupted step, all workers restart from the last step. The weights are not
 affected, but TRL may log other counts of tokens afterwards.
 

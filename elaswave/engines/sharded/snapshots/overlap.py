@@ -6,7 +6,9 @@ is told that it is the main worker then, and afterwards the script's variables a
 
 A step waits for its snapshot unless it is known to be an ordinary one that the script can repeat.
 
-These steps wait:
+## Limits (sharded models): Steps that wait for their snapshots
+
+These steps wait for their snapshot, so that it doesn't overlap the next step:
 
 - All steps on CPUs or with offloaded shards.
 - All steps under Accelerate and Fabric, and those of TRL's trainers that generate.
@@ -26,7 +28,8 @@ A `break` at the top of a step waits for the snapshot before the code after the 
 the others save the step before, and the job restarts from it. If a step changes weights and then breaks before its
 batches, the last checkpoint has that change. An error that ends the job during the batches of step 8 saves step 6.
 
-A pending step's progress line appears when the next step's batches end. The report shows how long steps have waited.
+If a step doesn't wait, its progress line appears when the next step's batches end. The report shows how long steps have
+waited.
 """
 
 import math

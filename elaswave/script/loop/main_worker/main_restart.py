@@ -3,12 +3,15 @@
 No survivor has run what the script sets up under `if is_main`, so none is told that it is the main worker meanwhile.
 So it is outside of the steps of a sharded model, where a successor can't repeat what the others have done.
 
+## Limits (replacements): When no successor can join
+
 No successor can join if three in a row have failed, if one differs from the other workers, if no restarts are left, or
 if the main worker's node is gone and only one worker is left. The survivors then save the last step, also if
 checkpoints are off; a pipeline without checkpoints does so only with `checkpoint.save_last`. What follows depends on
 where the main worker has failed:
 
-- In the batches of a framework's script with real ranks, all restart before that step, so nothing is left out.
+- In the batches of a framework's script whose ranks all have workers, all restart before that step, so nothing is left
+  out.
 - Outside of the steps of a sharded model, all restart at the next barrier, collective or step, and run the lines after
   the last step again.
 - In a pipeline, or elsewhere in the training, no worker is the main one until the next step, before which all restart.

@@ -3,6 +3,8 @@
 Workers form a group only while they train. Here the main worker leaves its result in the run folder, where the others
 wait for it, and where spares and restarted workers find it later.
 
+## Limits (your own loop): Calls before and after the training
+
 A resumed run repeats the work before its first loop, but `save` there keeps an existing file. The job's calls work in
 these places:
 
