@@ -17,6 +17,7 @@ from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.core import identity
 from elaswave.core.denormals import choose_denormals
+from elaswave.run.events import Recorder
 from elaswave.state.numerics import threads as denormals
 
 SMALL = 1e-39
@@ -158,7 +159,7 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
         config=Config(),
         rank=0,
         client=SimpleNamespace(newest_view=SimpleNamespace(ranks=lambda: [0, 1])),
-        recorder=SimpleNamespace(identity={}, emit=lambda kind, message: told.append(message)),
+        recorder=Recorder((SimpleNamespace(emit=lambda event: told.append(event["message"])),)),
     )
     member.set_config = lambda config: setattr(member, "config", config)
     choose_denormals(member, Denormals.FLUSH)
