@@ -517,13 +517,13 @@ class CollectiveBackend:
         failures = self._failures if everyone.members == self._members else 0
         by_nccl = self._kind is Collectives.NCCL
         why_not = self._why_ruled_out or (self.faults.why_ruled_out() if by_nccl else "")
-        rows = gather_json(everyone, [failures, serial(device) if by_nccl else "", why_not, *self._untold_errors])
-        all_failures, gpus, reasons = zip(*(row[:3] for row in rows), strict=True)
+        rows = gather_json(everyone, [failures, serial(device) if by_nccl else "", why_not, [*self._untold_errors]])
+        all_failures, gpus, reasons, untold_errors = zip(*rows, strict=True)
         self._members = everyone.members
         self._failures = max(all_failures)
         self._successes = 0
         self._unconfirmed = []
-        self._tell_errors(everyone, [row[3:] for row in rows])
+        self._tell_errors(everyone, untold_errors)
         if any(reasons):
             self._disable_nccl_for_run(everyone, max(reasons))  # any nonempty reason, but the same on all members
         elif len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member

@@ -55,20 +55,27 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     client = member.client
     view = member.entered_view
     timeout_s = member.checkpoints.stop_estimate.timeout_s
+    # 1. A leaver's shard survives only as a snapshot, so these must be complete before anything is decided.
     engine.wait_for_copies()
     group = engine.group_with_state(member.world())
+
+    # 2. Choose who goes now: all, after a checkpoint; or those whose shards the others have.
     if not replaced and set(group.members) <= set(leaving):
         _stop_job(member, group)
     elif not replaced:
         leaving = _next_to_leave(member, group, leaving)
+
+    # 3. Finish pending checkpoints, as a worker that has left can't report its parts. Nobody goes before the barrier,
+    #    or another one might still need it.
     if not member.leaving.has_job_stopped:
-        # Finish pending checkpoints first: a worker that has left can't report its parts.
         engine.wait_saved(timeout_s / 4)  # both waits together take at most half of the time for a stop
         member.checkpoints.finish_all_saves(group, timeout_s / 4)
     group.barrier()
     if replaced:
         for worker_id in leaving:
             engine.note_relieved(view.rank_of(worker_id) or 0)
+
+    # 4. The leavers sign off. The others wait for a view without all of them, so that one recovery is enough.
     if client.worker_id in leaving:
         client.depart(replace=replaced)
         note_departure(member, "made room for a spare" if replaced else "asked to leave")

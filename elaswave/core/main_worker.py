@@ -40,13 +40,16 @@ def try_restart(member: Member, why: str) -> None:
     """
     world = member.world()
     restart = member.restart
+    # 1. All restart or none does, so each condition is agreed on.
     if not all(gather_json(world, restart.is_possible and not member.client.is_leaving)):
         return
+    # 2. Save the last step, also if checkpoints are off: the state ends with these processes.
     member.engine.wait_for_copies()
     member.checkpoints.keep_last_step()
     with suppress(LaunchError):
         if member.step:
             save_step(member)
+        # 3. End the processes only if every node sees that checkpoint.
         num_coming = restart.agree_on_coming(world)
         if all(gather_json(world, restart.finds_last_step)):
             if world.rank == 0 and not member.entered_view.main:

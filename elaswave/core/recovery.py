@@ -107,12 +107,13 @@ def _enter_view(
         engine.release()
     with member.phase(Phase.AGREE, phases_s):
         is_same_view = target is not None and target.epoch == member.entered_epoch
-        view = target or _next_view(member)
+        view = target or _next_view(member)  # without a round: all follow the same chain of views
         member.views.enter(view)
-    with member.phase(Phase.PLAN, phases_s):
+    with member.phase(Phase.PLAN, phases_s):  # before any link exists, as the plan says which groups are needed
         groups = engine.make_plan(recovery.before, view)
     with member.phase(Phase.RELINK, phases_s):
         _relink(member, view, groups, is_same_view=is_same_view)
+        # Only now can the members agree to wait for a replacement, and no state has moved for this view yet.
         if (
             engine.takes_newcomers
             and not is_intact

@@ -60,9 +60,9 @@ class StragglerDetector:
         self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[CostReport]
     ) -> None:
         """Merge all members' timings from a step's commit into the cost model; `spares` has each `spares_report`."""
-        # A row is the number of ready spares on the member's node, followed by the member's timings.
-        timings = merge_timings([row[1:] for row in spares], member.config.training.steps)
-        self.standby = timings, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}
+        timings = merge_timings([own_timings for _, *own_timings in spares], member.config.training.steps)
+        ready = {report.worker_id: num_ready for report, (num_ready, *_) in zip(reports, spares, strict=True)}
+        self.standby = timings, ready
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
 
     def version(self) -> list[int]:
@@ -77,8 +77,8 @@ class StragglerDetector:
         own_version = StragglerDetector.version(self)  # without what a subclass adds
         if all(list(row) == own_version for row in rows):
             return False
-        # The latest step; on a tie, the lowest rank.
-        newest = max(range(len(rows)), key=lambda index: (rows[index][0], -index))
+        steps = [step for step, *_ in rows]
+        newest = steps.index(max(steps))  # on a tie, the lowest rank
         world = member.world()
         gathered = gather_json(world, to_json(self.agreed) if world.rank == newest else None)
         if list(rows[newest]) != own_version:

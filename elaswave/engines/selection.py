@@ -66,10 +66,14 @@ def provide_group(member: Member) -> None:
         sharded = sharded_engine()
         if type(member.engine) is Engine:  # no engine is selected yet
             engine_of(member, sharded)
-        elif member.has_finished or (type(member.engine) is not sharded and arguments):
-            _init_process_group(*arguments, **options)
-        elif type(member.engine) is not sharded:
+            return
+        if type(member.engine) is sharded and not member.has_finished:
+            return  # it has made the group already
+        # A device mesh calls this without arguments, so the script shards a model too late. One that names a backend
+        # wants a group for its own use.
+        if not (arguments or member.has_finished):
             raise ConfigError("fully_shard", "the model", "call it before job.keep")
+        _init_process_group(*arguments, **options)
 
     PROCESS_GROUP.check()
     device_mesh.init_process_group = distributed_c10d.init_process_group = begin

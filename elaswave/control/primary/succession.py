@@ -6,11 +6,20 @@ way, so that all wait for the same one, and nobody waits for one that isn't.
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from elaswave.base.topology import Successor, View, ViewMember
 from elaswave.control.protocol.messages import Report
 
-Succession = tuple[str, Successor | None]  # see `View.main` and `View.successor`
+
+class Succession(NamedTuple):
+    """What a view says about the main worker; see `View.main` and `View.successor`."""
+
+    main: str
+    successor: Successor | None
+
+
+NO_MAIN = Succession("", None)  # no worker is the main one by its setup, and no successor comes
 
 
 def succession_after(
@@ -18,30 +27,38 @@ def succession_after(
 ) -> Succession:
     """Return the main worker of a view with these members, and its successor if the main worker has ended.
 
-    The result is `("", None)` if there is no main worker, and no successor comes.
-
     Args:
         old: the view before.
         members: the members of the new view.
         reports: the last report of each node, by its id.
         usable_nodes: the nodes that are alive, and are not leaving.
     """
-    reported_mains = [
-        worker_id for worker_id in (old and old.main, *(report.main for report in reports.values())) if worker_id
-    ]
+    # 1. A main worker that is a member needs no successor. The last view's goes first, so the role never moves between
+    #    two live workers. Nodes report one that no view has named yet: the first, or a successor that has joined.
+    candidates = [old.main if old else "", *(report.main for report in reports.values())]
     member_ids = {member.worker_id for member in members}
-    if (main := next(filter(member_ids.__contains__, reported_mains), None)) is not None:
-        return main, None
+    for worker_id in candidates:
+        if worker_id and worker_id in member_ids:
+            return Succession(worker_id, None)
+
+    # 2. A successor gets the state from the members, so there must be some, and a view that has had its predecessor.
+    #    That may have ended before any view has named it; its node still reports it.
     if old is None or not members:
-        return "", None
-    main = old.main or next((worker_id for worker_id in reported_mains if old.member(worker_id) is not None), "")
-    if not main or any(report.no_successor_for == main for report in reports.values()):
-        return "", None
-    ended_main = old.member(main)
-    successor = old.successor if ended_main is None else Successor(node_id=ended_main.node_id, replaces=main)
+        return NO_MAIN
+    former_members = [worker_id for worker_id in candidates if worker_id and old.member(worker_id) is not None]
+    ended_id = old.main or next(iter(former_members), "")
+
+    # 3. Nobody must wait for a successor that a node has given up.
+    if not ended_id or any(report.no_successor_for == ended_id for report in reports.values()):
+        return NO_MAIN
+
+    # 4. The successor takes the device of a main worker that has just ended; later views keep that choice. If that node
+    #    is gone or leaves, another worker makes room.
+    just_ended = old.member(ended_id)
+    successor = old.successor if just_ended is None else Successor(node_id=just_ended.node_id, replaces=ended_id)
     if successor is None or successor.node_id not in usable_nodes:
         successor = _in_place_of_another(members, usable_nodes)
-    return ("", None) if successor is None else (main, successor)
+    return NO_MAIN if successor is None else Succession(ended_id, successor)
 
 
 def _in_place_of_another(members: Sequence[ViewMember], usable_nodes: Collection[str]) -> Successor | None:

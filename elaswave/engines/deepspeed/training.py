@@ -66,8 +66,8 @@ class EngineSpeeds(StragglerDetector):
         if not rows[0]:  # no times were due in this step
             return
         reports = [
-            CostReport(worker_id=worker_id, rows=((0, row[-2], 0, 0, row[-1]),))
-            for worker_id, row in zip(member.world().members, rows, strict=True)
+            CostReport(worker_id=worker_id, rows=((0, computing_ns, 0, 0, num_computed),))
+            for worker_id, (*_, computing_ns, num_computed) in zip(member.world().members, rows, strict=True)
         ]
         self.add_reports(member, step, [row[: speeds.SPARES_WORDS] for row in rows], reports)
 
@@ -184,9 +184,9 @@ class Training(Engine):
         reports = [row[len(save_status) :] for row in rows]
         member.reach(StepPart.REDUCE)
         del self.state.layouts[1:]  # all copies in the newest layout are complete
-        losses = [struct.unpack("<d", struct.pack("<q", report[0]))[0] for report in reports]
+        losses = [struct.unpack("<d", struct.pack("<q", bits))[0] for bits, *_ in reports]
         self._loss = sum(losses) / self._global_batch.num_micro_batches
-        self._speed_reports = [report[1:] for report in reports]
+        self._speed_reports = [speed_report for _, *speed_report in reports]
 
     def update(self) -> None:
         with profiled(StepPart.STEP):
