@@ -18,7 +18,7 @@ class Choice(StrEnum):
 
 _DOING = {
     Choice.STAY: "keeping the plan",
-    Choice.SWAP: "taking a spare",
+    Choice.SWAP: "taking a standby",
     Choice.SHRINK: "continuing with fewer workers",
     Choice.WAIT: "waiting",
 }
@@ -45,7 +45,7 @@ def decide(outlook: RecoveryEstimates) -> tuple[Choice, str]:
     times_s = finish_times_s(outlook)
     best, second, *_ = sorted(times_s, key=lambda choice: times_s[choice])
     if math.isinf(times_s[best]):
-        raise ValueError(f"{outlook}: no way ends: no spare is coming, and too few members are left")
+        raise ValueError(f"{outlook}: no way ends: no standby is coming, and too few members are left")
     saved_s = times_s[second] - times_s[best]
     if math.isinf(saved_s):
         return best, "the only way to finish"

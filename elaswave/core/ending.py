@@ -78,9 +78,9 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     # 4. The leavers sign off. The others wait for a view without all of them, so that one recovery is enough.
     if client.worker_id in leaving:
         client.depart(replace=replaced)
-        note_departure(member, "made room for a spare" if replaced else "asked to leave")
+        note_departure(member, "made room for a standby" if replaced else "asked to leave")
         if replaced:
-            raise Fenced("this worker was slow; a spare takes its place")
+            raise Fenced("this worker was slow; a standby takes its place")
         return
     deadline = Deadline(timeout_s, member.recorder.clock)
     while set(leaving) & set(client.newest_view.worker_ids()):

@@ -134,6 +134,6 @@ class StragglerDetector:
                 target_rank=rank,
                 factor=factor,
                 slow=True,
-                message=f"rank {rank} computes {factor:.3g}x slower than its peers: a spare takes its place",
+                message=f"rank {rank} computes {factor:.3g}x slower than its peers: a standby takes its place",
             )
         return worker_id

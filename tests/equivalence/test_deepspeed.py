@@ -177,12 +177,12 @@ def test_a_slow_worker_makes_room_for_a_spare(warm: Starter, folder: Path, expec
             ends[found[0]] = found[2]
         assert sorted(map(bool, ends.values())) == [False, False, True], job.log()
         assert ends[spare] == 0
-        assert "error: this worker was slow; a spare takes its place" in job.log()
+        assert "error: this worker was slow; a standby takes its place" in job.log()
     history = read_history(folder)
     assert losses(history) == pytest.approx(expected, rel=1e-6)
     assert not history.deaths
     told = [event["message"] for event in Follower(folder).drain() if event["kind"] == Kind.SLOW]
-    assert sum("a spare takes its place" in message for message in told) == 1
+    assert sum("a standby takes its place" in message for message in told) == 1
 
 
 @pytest.mark.parametrize("how", ["told", "left"])

@@ -130,7 +130,7 @@ def test_a_slow_worker_makes_room_for_a_spare(starter: Starter, folder: Path, st
     assert not history.deaths
     assert ends[spare] == 0
     told = [event["message"] for event in Follower(folder).drain() if event["kind"] == Kind.SLOW]
-    assert sum("a spare takes its place" in message for message in told) == 1
+    assert sum("a standby takes its place" in message for message in told) == 1
     assert sorted(set(shares(history, 3))) == list(range(1, STEPS + 1)), "no step is without it"
     assert len({commit.worker_id for commit in history.commits if commit.rank == 3}) == 2
 
