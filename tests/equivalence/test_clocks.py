@@ -24,7 +24,7 @@ backends.Cpufreq.__init__.__defaults__ = (Path(sys.argv[1]),)
 from elaswave.config import load
 from elaswave.train import train
 
-train(load(sys.argv[2], ["--dvfs.backend=cpufreq", "--training.steps=100000"]))
+train(load(sys.argv[2], ["--dvfs.backend=cpufreq", "--dvfs.nominal_mhz=1800", "--training.steps=100000"]))
 """
 
 
@@ -77,7 +77,7 @@ def test_a_worker_that_is_killed_leaves_its_clock_as_it_was(tmp_path: Path) -> N
     for core in range(os.cpu_count() or 1):
         folder = tmp_path / f"cpu{core}/cpufreq"
         folder.mkdir(parents=True)
-        known = {"cpuinfo_min_freq": 800_000, "cpuinfo_max_freq": 2_400_000, "base_frequency": 1_800_000}
+        known = {"cpuinfo_min_freq": 800_000, "cpuinfo_max_freq": 2_400_000}
         for name, khz in known.items():
             (folder / name).write_text(f"{khz}\n")
         limits.append(folder / "scaling_max_freq")

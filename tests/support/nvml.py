@@ -8,13 +8,13 @@ class Refused(Exception):
 
 
 class FakeNvml(types.SimpleNamespace):
-    """As much of pynvml as is used: two GPUs, of which the locks are recorded."""
+    """As much of pynvml as is used: two GPUs, which boost as far as their locks and `highest` allow."""
 
     NVMLError = Refused
     NVML_CLOCK_SM, NVML_CLOCK_GRAPHICS = 1, 0
 
     def __init__(self, permitted=True):
-        super().__init__(locked={}, calls=[], permitted=permitted)
+        super().__init__(locked={}, calls=[], permitted=permitted, highest={0: 1500, 1: 1500})
 
     def nvmlInit(self):
         self.calls.append("init")
@@ -36,19 +36,16 @@ class FakeNvml(types.SimpleNamespace):
     def nvmlDeviceGetSupportedGraphicsClocks(self, handle, memory):
         return [1980, 1500, 1200, 900, 600] if memory == 1593 else [300]
 
-    def nvmlDeviceGetDefaultApplicationsClock(self, handle, kind):
-        return 1500
-
     def nvmlDeviceSetGpuLockedClocks(self, handle, low, high):
-        if not self.permitted:
-            raise Refused("Insufficient Permissions")
         if low == 900:
             raise Refused("Not Supported")
         self.calls.append((handle, low))
         self.locked[handle] = (low, high)
 
     def nvmlDeviceResetGpuLockedClocks(self, handle):
+        if not self.permitted:
+            raise Refused("Insufficient Permissions")
         self.locked.pop(handle, None)
 
     def nvmlDeviceGetClockInfo(self, handle, kind):
-        return self.locked.get(handle, (345, 345))[0]
+        return min(self.locked.get(handle, (0, 1980))[1], self.highest[handle])

@@ -3,13 +3,14 @@
 import atexit
 import importlib
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
 from elaswave.config import Dvfs, DvfsBackend
-from elaswave.engines.pipeline.dvfs.restorer import RestoreAction, Restorer, restore_clocks
+from elaswave.engines.pipeline.dvfs.restorer import RestoreAction, Restorer, request_limit, restore_clocks
 from elaswave.engines.pipeline.planner.dvfs import ClockProfile, profile_of
 from elaswave.errors import ConfigError
 
@@ -17,17 +18,21 @@ from elaswave.errors import ConfigError
 class Backend(Protocol):
     """Clocks of the devices of one host, by index. Not for several threads at once."""
 
-    def nominal_mhz(self, device: int) -> int: ...
+    def nominal_mhz(self, device: int) -> int:
+        """Return the nominal clock; 0 if that is the one that the device reaches under load, and must be measured."""
+        ...
 
     def range_mhz(self, device: int) -> tuple[int, ...]:
         """Return the clocks that can be set, ascending and never empty."""
         ...
 
-    def set(self, device: int, mhz: int) -> int:
-        """Request a clock; returns the applied one, which differs when the request is clipped or refused."""
+    def set(self, device: int, mhz: int, *, may_exceed: bool = False) -> int:
+        """Request a clock, and return what `get` then does. With `may_exceed`, the device may still boost by itself."""
         ...
 
-    def get(self, device: int) -> int: ...
+    def get(self, device: int) -> int:
+        """Return the device's present clock, which differs from a request that it has clipped or refused."""
+        ...
 
     def reset(self) -> None:
         """Restore the original clocks of all devices. Idempotent; never raises."""
@@ -53,8 +58,9 @@ def nearest(range_mhz: Sequence[int], mhz: float) -> int:
 class _HardwareBackend:
     """Devices whose clocks are restored by this process, also at its exit, or by the restorer if it is killed."""
 
-    def __init__(self, backend: str, ranges: Mapping[int, tuple[int, ...]]) -> None:
+    def __init__(self, backend: str, settings: Dvfs, ranges: Mapping[int, tuple[int, ...]]) -> None:
         """Start the process that restores clocks after a crash; `ranges` has each device's allowed clocks in MHz."""
+        self._settings = settings
         self._ranges = ranges
         self._owner_pid = os.getpid()
         self._restore_actions: list[RestoreAction] = []
@@ -64,6 +70,9 @@ class _HardwareBackend:
         except OSError as error:
             problem = f"clocks could not be restored after a crash: {error}; use 'simulated' or 'off'"
             raise ConfigError("dvfs.backend", backend, problem) from error
+
+    def nominal_mhz(self, device: int) -> int:
+        return self._settings.nominal_mhz
 
     def range_mhz(self, device: int) -> tuple[int, ...]:
         if device not in self._ranges:
@@ -111,42 +120,48 @@ KHZ = 1000
 class Cpufreq(_HardwareBackend):
     """A back end for this machine's cores, which limits the frequency that the kernel's governor may choose.
 
-    It needs root, and cores may share a limit.
+    It needs root. Cores may share a limit, which is then the highest that any of their workers asks for.
     """
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], sysfs: Path = SYSFS) -> None:
         """Find the frequencies that each core in `devices` allows, and check that its limit in sysfs is writable."""
-        self._settings = settings
         self._sysfs = sysfs
+        self._asked_khz: dict[int, int] = {}
         ranges = {device: allowed_clocks(settings, self._offered_mhz(device), f"core {device}") for device in devices}
         for device in devices:
             self._check_writable(device)
-        super().__init__("cpufreq", ranges)
+        super().__init__("cpufreq", settings, ranges)
 
-    def nominal_mhz(self, device: int) -> int:
-        """Return the configured nominal clock, else the base frequency that the kernel reports, else the limit."""
-        base_khz = self._read(device, "base_frequency")
-        return self._settings.nominal_mhz or (base_khz // KHZ if base_khz else self.get(device))
-
-    def set(self, device: int, mhz: int) -> int:
-        """Limit a core to the allowed frequency nearest to `mhz`, and return the limit that then applies."""
-        target = nearest(self.range_mhz(device), mhz) * KHZ
-        with suppress(OSError):  # refused: the applied limit is returned all the same
+    def set(self, device: int, mhz: int, *, may_exceed: bool = False) -> int:
+        """Limit a core to the allowed frequency nearest to `mhz`; with `may_exceed`, to no less than it had."""
+        self._asked_khz[device] = khz = nearest(self.range_mhz(device), mhz) * KHZ
+        up_to_khz = (self._settings.max_mhz * KHZ or sys.maxsize) if may_exceed else 0
+        with suppress(OSError, ValueError):  # refused: the applied limit is returned all the same
             self._ensure_restorer()
-            self._file(device, "scaling_max_freq").write_text(str(target))
+            request_limit(self._policy(device), self._holder(device), khz, up_to_khz)
         return self.get(device)
 
     def get(self, device: int) -> int:
-        """Return the core's frequency limit; the governor chooses the clock below it."""
-        return (self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ) // KHZ
+        """Return the core's frequency, which is the requested one or more unless its limit is lower, as when it is hot.
+
+        The kernel also slows a core down while that waits. If this counted, the other cores would be lowered to match.
+        """
+        limit_khz = self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ
+        present_khz = self._read(device, "scaling_cur_freq") or limit_khz
+        return min(limit_khz, max(present_khz, self._asked_khz.get(device, 0))) // KHZ
 
     def _make_restore_actions(self) -> list[RestoreAction]:
-        """Return the actions by which the restorer process writes each core's present frequency limit back."""
-        limits = [self._file(device, "scaling_max_freq") for device in self._ranges]
-        return [{"path": str(limit), "text": limit.read_text().strip()} for limit in limits]
+        """Return the actions that withdraw this process's requests for limits."""
+        return [{"policy": str(self._policy(device)), "holder": self._holder(device)} for device in self._ranges]
+
+    def _holder(self, device: int) -> str:
+        return f"{self._owner_pid}/{device}"
+
+    def _policy(self, device: int) -> Path:
+        return self._sysfs / f"cpu{device}" / "cpufreq"
 
     def _file(self, device: int, name: str) -> Path:
-        return self._sysfs / f"cpu{device}" / "cpufreq" / name
+        return self._policy(device) / name
 
     def _read(self, device: int, name: str) -> int | None:
         """Return the number in a core's cpufreq file `name`, or None if it can't be read."""
@@ -187,61 +202,44 @@ class Nvml(_HardwareBackend):
     """
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], library: Any = None) -> None:
-        """Open these GPUs and lock them at their nominal clocks; `library` stands in for `pynvml` in tests."""
-        self._settings = settings
+        """Open these GPUs and unlock their clocks; `library` stands in for `pynvml` in tests."""
         self._nvml = library or _library()
         try:
             self._nvml.nvmlInit()
         except self._nvml.NVMLError as error:
             raise _refusal(f"NVML cannot be initialized: {error}; install the NVIDIA driver") from error
         self._handles = {device: self._handle(device) for device in devices}
-        self._locked_mhz: dict[int, int] = {}
-        super().__init__("nvml", {n: allowed_clocks(settings, self._offered_mhz(n), f"GPU {n}") for n in devices})
-        for device in devices:
-            try:  # the nominal clock, which also tests whether this user may set clocks
-                self._lock(device, nearest(self.range_mhz(device), self.nominal_mhz(device)))
-            except (OSError, self._nvml.NVMLError) as error:
-                self.reset()
+        ranges = {device: allowed_clocks(settings, self._offered_mhz(device), f"GPU {device}") for device in devices}
+        for device, handle in self._handles.items():
+            try:  # a lock that a killed job has left would count as nominal; this also tests the user's rights
+                self._nvml.nvmlDeviceResetGpuLockedClocks(handle)
+            except self._nvml.NVMLError as error:
                 raise _refusal(f"no permission to set the clocks of GPU {device}: {error}; run as root") from error
+        super().__init__("nvml", settings, ranges)
 
-    def nominal_mhz(self, device: int) -> int:
-        """Return the configured nominal clock, else the GPU's default application clock, else its highest one."""
-        if self._settings.nominal_mhz:
-            return self._settings.nominal_mhz
-        try:
-            kind = self._nvml.NVML_CLOCK_GRAPHICS
-            return int(self._nvml.nvmlDeviceGetDefaultApplicationsClock(self._handles[device], kind))
-        except self._nvml.NVMLError:
-            return self.range_mhz(device)[-1]
-
-    def set(self, device: int, mhz: int) -> int:
-        """Lock the GPU at the allowed clock nearest to `mhz`, and return that; if refused, return the earlier one."""
-        target = nearest(self.range_mhz(device), mhz)
-        if self._locked_mhz.get(device) != target:
-            try:
-                self._lock(device, target)
-            except (OSError, self._nvml.NVMLError):
-                return self._locked_mhz.get(device, self.nominal_mhz(device))
-        return target
+    def set(self, device: int, mhz: int, *, may_exceed: bool = False) -> int:
+        """Lock the GPU at the allowed clock nearest to `mhz`; with `may_exceed`, between that and the highest one."""
+        allowed = self.range_mhz(device)
+        low = nearest(allowed, mhz)
+        with suppress(OSError, self._nvml.NVMLError):  # refused: the present clock is returned all the same
+            self._ensure_restorer()
+            self._nvml.nvmlDeviceSetGpuLockedClocks(self._handles[device], low, allowed[-1] if may_exceed else low)
+        return self.get(device)
 
     def get(self, device: int) -> int:
-        """Return the device's current clock, which is below the locked one when the device is idle or hot."""
-        return int(self._nvml.nvmlDeviceGetClockInfo(self._handles[device], self._nvml.NVML_CLOCK_SM))
-
-    def _lock(self, device: int, mhz: int) -> None:
-        self._ensure_restorer()
-        self._nvml.nvmlDeviceSetGpuLockedClocks(self._handles[device], mhz, mhz)
-        self._locked_mhz[device] = mhz
+        """Return the GPU's present clock, which is below the locked one when it is idle or hot; 0 if NVML fails."""
+        with suppress(self._nvml.NVMLError):
+            return int(self._nvml.nvmlDeviceGetClockInfo(self._handles[device], self._nvml.NVML_CLOCK_SM))
+        return 0
 
     def _make_restore_actions(self) -> list[RestoreAction]:
         """Return the action by which the restorer process unlocks these GPUs' clocks after a crash."""
         return [{"nvml": list(self._handles)}]
 
     def _restore(self) -> None:
-        for device in self._locked_mhz:
+        for handle in self._handles.values():
             with suppress(self._nvml.NVMLError):
-                self._nvml.nvmlDeviceResetGpuLockedClocks(self._handles[device])
-        self._locked_mhz.clear()
+                self._nvml.nvmlDeviceResetGpuLockedClocks(handle)
 
     def _handle(self, device: int) -> Any:
         try:
@@ -315,7 +313,7 @@ class Simulated:
     def range_mhz(self, device: int) -> tuple[int, ...]:
         return self._range
 
-    def set(self, device: int, mhz: int) -> int:
+    def set(self, device: int, mhz: int, *, may_exceed: bool = False) -> int:
         """Apply the nearest offered clock to `mhz` or the device's cap, and return it; a cap of 0 refuses all."""
         if device < 0:
             raise ConfigError("device", device, "use an index from 0")

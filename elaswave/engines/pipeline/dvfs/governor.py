@@ -1,17 +1,24 @@
 """Chooses and sets the clock frequency of a worker's device.
 
-All members choose the same clocks, with every plan, and report the applied ones with the next commit. If some device
-applied another one, all choose again, until all match.
+All members choose the same clocks, with every plan, and report with each commit what their devices really do. Whenever
+a device runs at another clock, as when it gets hot or cools down, all choose again.
+
+Real devices are left alone until their clocks have been measured under load. The highest one is the nominal clock.
+Only devices with time to spare get a ceiling: the others may still boost by themselves, so no step gets slower.
 """
 
 import os
+import statistics
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 
+from elaswave.base.clock import Deadline
 from elaswave.config import Config, DvfsBackend
 from elaswave.engines.pipeline.dvfs import backends
 from elaswave.engines.pipeline.dvfs.backends import Backend, Simulated, open_backend
@@ -32,6 +39,10 @@ from elaswave.run.event_fields import ClocksApplied, CommitFields
 from elaswave.run.events import Recorder, StepPart
 
 NOT_YET = 0  # reported in place of a clock by a member that has not applied the last choice yet, or sets no clock
+SAMPLES = 10  # a real device's clock is the median of so many readings, each at the end of a pass
+SAMPLE_S = 0.5  # between two readings; this doubles with each further choice for a plan, as choosing takes time
+SAMPLE_MAX_S = 6.0
+JITTER = 0.02  # the share by which a real clock may differ from the expected one
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,13 +96,25 @@ def _core_of(location: WorkerLocation) -> int:
     raise ConfigError("dvfs.backend", "cpufreq", f"{why}, or use 'simulated'")
 
 
+def without_noise(chosen: Clocks, measured: Sequence[int], stragglers: set[int]) -> tuple[int, ...]:
+    """Return the members' measured clocks, with those that are about as expected or as requested set to just that.
+
+    A straggler's low clock doesn't count either: the plan has its slowness already.
+    """
+    found = []
+    for member, (mhz, expected, requested) in enumerate(zip(measured, chosen.mhz, chosen.requested_mhz, strict=True)):
+        counted = max(mhz, requested) if member in stragglers else mhz
+        near = (known for known in (expected, requested) if abs(counted - known) <= JITTER * known)
+        found.append(next(near, counted))
+    return tuple(found)
+
+
 class Governor:
     """Sets the clock of one worker's device.
 
     Attributes:
-        supported_mhz: this device's nominal clock, followed by all it can be set to; empty if clocks are left alone.
-        Members
-            exchange these lists in a recovery, so that all choose from the same clocks.
+        supported_mhz: the nominal clock (0 until it is measured), followed by all that this device can be set to; empty
+            if clocks are left alone. Members exchange these lists in a recovery, so that all choose from the same ones.
     """
 
     def __init__(self, config: Config, recorder: Recorder) -> None:
@@ -106,14 +129,21 @@ class Governor:
         self._member_index = 0
         self._index_in_chosen = 0  # `chosen` belongs to the old plan until the first commit of a new one
         self._epoch = 0
-        self._num_requests = 0  # for the present plan
         self.supported_mhz: list[int] = []
-        self._supported_by_member: tuple[AvailableClocks, ...] = ()  # the `supported_mhz` of every member
+        self._available: AvailableClocks | None = None  # to all members; None if one of them sets no clock
+        self._choose: Callable[[AvailableClocks], Clocks] | None = None  # for the present plan
+        self._stragglers: set[int] = set()  # members whose slowness the plan allows for already
+        self._is_real = config.dvfs.backend in (DvfsBackend.NVML, DvfsBackend.CPUFREQ)
+        self._measures_nominal = self._is_real and not config.dvfs.nominal_mhz
+        self._readings_mhz = deque[int](maxlen=SAMPLES)  # since the last request
+        self._reading: Future[None] | None = None
+        self._next_reading = Deadline(0.0)
         self._cores: Sequence[int] = ()  # the CPU affinity to restore at the end
         self._thread = ThreadPoolExecutor(1, "clocks")
         # gives all members' chosen clocks, and the MHz applied here
         self._request: Future[tuple[Clocks, int]] | None = None
         self._mhz = 0
+        self._planned_slowdown = 1.0  # of a real device; known with each request, long before the readings
 
     def open(self, location: WorkerLocation) -> None:
         """Take control of this worker's device. If it is a core, this thread is pinned to it from now on."""
@@ -130,9 +160,9 @@ class Governor:
 
     def set_supported_clocks(self, by_member: Sequence[Sequence[int]]) -> None:
         """Store the `supported_mhz` of every member, from which clocks are chosen for the next plan."""
-        self._supported_by_member = tuple(
-            AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in by_member if row
-        )
+        rows = [AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in by_member if row]
+        self._available = common_clocks(rows) if len(rows) == len(by_member) else None
+        self._choose = None
 
     def choose_for_plan(
         self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None
@@ -141,33 +171,44 @@ class Governor:
 
         `costs` are the layers' relative times, and `slowdowns` tell how much slower each member is than its peers.
         """
-        if self._backend is None or len(self._supported_by_member) < len(plan.worker_ids):
+        if self._backend is None or self._available is None:
             return
         config = self._config
-        available = common_clocks(self._supported_by_member)
         self._member_index = member
         self._epoch = plan.epoch
-        self._num_requests = 0
-        self.is_settled = False
-        self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, available, None, slowdowns))
+        self._stragglers = {index for index, slowdown in enumerate(slowdowns or ()) if slowdown > 1}
+        self._choose = partial(clocks_of, plan, costs, config.parallelism, config.dvfs, slowdowns=slowdowns)
+        self._next_reading = Deadline(SAMPLE_S)
+        self._request = None
+        if self._available.nominal_mhz:
+            self._choose_anew(self._available.nominal_mhz)
 
     def applied_mhz(self) -> int:
-        """Return the clock that this worker's device has applied, or `NOT_YET` while the request is still running."""
-        return self._request.result()[1] if self._request is not None and self._request.done() else NOT_YET
+        """Return the clock that this worker's device runs at, or `NOT_YET` while that isn't known."""
+        if self._choose is None or (self._request is not None and not self._request.done()):
+            return NOT_YET
+        if self._request is not None and not self._is_real:
+            return self._request.result()[1]
+        self._read_clock()  # for a worker without passes
+        return statistics.median_high(self._readings_mhz) if len(self._readings_mhz) == SAMPLES else NOT_YET
 
     def compare_applied(self, applied: Sequence[int], step: int) -> None:
-        """Compare the clocks that all members have applied with the requested ones, and choose again if they differ.
+        """Compare the clocks that all members run at with the chosen ones, and choose again if they differ.
 
         Every member comes to the same decision.
         """
-        if self.is_settled or self._request is None or NOT_YET in applied:
+        if self._choose is None or NOT_YET in applied:
             return
-        self.chosen, self._mhz = self._request.result()
+        if self._request is None:  # these are the clocks that the devices reach by themselves
+            self._choose_anew(max(applied))
+            return
+        self.chosen = asked = self._request.result()[0]
+        self._mhz = applied[self._member_index]
         self._index_in_chosen = self._member_index
-        asked = self.chosen
-        self._num_requests += 1
-        # Give up after more requests than there are members.
-        self.is_settled = tuple(applied) == asked.mhz or self._num_requests > len(applied)
+        found = without_noise(asked, applied, self._stragglers) if self._is_real else tuple(applied)
+        if self.is_settled and found == asked.mhz:
+            return
+        self.is_settled = found == asked.mhz
         self._recorder.emit(
             ClocksApplied,
             epoch=self._epoch,
@@ -175,11 +216,17 @@ class Governor:
             asked_mhz=asked.mhz[self._member_index],
             mhz=self._mhz,
             settled=self.is_settled,
-            simulated=self._config.dvfs.backend is DvfsBackend.SIMULATED,
+            simulated=not self._is_real,
             reason=asked.reason,
         )
-        if not self.is_settled:
-            self._start(lambda: choose_again(asked, applied))
+        if self.is_settled:
+            return
+        self._next_reading = Deadline(min(2 * self._next_reading.timeout_s, SAMPLE_MAX_S))
+        boosted = [mhz for mhz, requested in zip(found, asked.requested_mhz, strict=True) if mhz > requested]
+        if self._measures_nominal and max(boosted, default=0) > asked.request.profile.nominal_mhz:
+            self._choose_anew(max(boosted))  # the devices were idle or hot when they were measured
+        else:
+            self._start(lambda: choose_again(asked, found))
 
     def event_fields(self, busy_s: float, step_s: float) -> CommitFields:
         """Return the clock and the modelled energy of this worker's step, as fields of the commit event.
@@ -190,7 +237,7 @@ class Governor:
         if self.chosen is None:
             return {}
         profile = self.chosen.request.profile
-        load_s = busy_s / self.slowdown
+        load_s = busy_s / profile.slowdown(self._mhz)
         nominal_s = nominal_step_s(self.chosen, self._index_in_chosen, busy_s, step_s)
         return {
             "mhz": self._mhz,
@@ -201,18 +248,30 @@ class Governor:
 
     @property
     def slowdown(self) -> float:
-        """The time that work takes at the present clock, as a multiple of that at the nominal one."""
-        return 1.0 if self.chosen is None else self.chosen.request.profile.slowdown(self._mhz)
+        """The time that work takes at the present clock, as a multiple of that at the nominal one.
+
+        Heat doesn't count, so that the planner takes a hot device for a straggler, as it does without DVFS.
+        """
+        if self._is_real or self.chosen is None:
+            return self._planned_slowdown
+        return self.chosen.request.profile.slowdown(self._mhz)
 
     def throttled(self, mark_part: MarkPart, device: torch.device, note_idle: Callable[[], None]) -> MarkPart:
-        """Make the marked passes take as long as a simulated clock says; a real clock does that by itself.
+        """Make the marked passes take as long as a simulated clock says; a real clock is read at their ends.
 
         `note_idle` is called before each sleep. Otherwise that would count as time of the layer that a pass ends with,
         and the next plan would be cut for wrong costs.
         """
+
+        @contextmanager
+        def mark_measured_part(part: StepPart, **fields: int) -> Iterator[None]:
+            with mark_part(part, **fields):
+                yield
+                self._read_clock()
+
         throttle = self._throttle
         if throttle is None:
-            return mark_part
+            return mark_measured_part if self._is_real else mark_part
 
         @contextmanager
         def mark_throttled_part(part: StepPart, **fields: int) -> Iterator[None]:
@@ -230,8 +289,24 @@ class Governor:
         if self._cores:
             os.sched_setaffinity(0, self._cores)
         self._backend = None
-        self._request = None
+        self._choose = None
         self._cores = ()
+
+    def _read_clock(self) -> None:
+        """Read the device's clock in the background, if that is due and the last reading has returned."""
+        backend = self._backend
+        if backend is not None and self._next_reading.passed() and (self._reading is None or self._reading.done()):
+            self._next_reading = Deadline(self._next_reading.timeout_s)
+            self._reading = self._thread.submit(lambda: self._readings_mhz.append(backend.get(self._device)))
+
+    def _choose_anew(self, nominal_mhz: int) -> None:
+        """Adopt a nominal clock, and choose the plan's clocks as if every device would apply its own."""
+        assert self._available is not None
+        assert self._choose is not None
+        self.supported_mhz[0] = nominal_mhz
+        self._available = replace(self._available, nominal_mhz=nominal_mhz)
+        self.is_settled = False
+        self._start(partial(self._choose, self._available))
 
     def _start(self, choose: Callable[[], Clocks]) -> None:
         """Call `choose` for all workers' clocks, and set this device's, in the one thread that uses the backend."""
@@ -242,6 +317,11 @@ class Governor:
 
         def ask() -> tuple[Clocks, int]:
             chosen = choose()
-            return chosen, backend.set(device, chosen.mhz[member])
+            mhz = chosen.requested_mhz[member]
+            may_exceed = self._measures_nominal and mhz >= chosen.request.nominal_mhz
+            if self._is_real:
+                self._readings_mhz.clear()
+                self._planned_slowdown = chosen.request.profile.slowdown(max(mhz, chosen.mhz[member]))
+            return chosen, backend.set(device, mhz, may_exceed=may_exceed)
 
         self._request = self._thread.submit(ask)

@@ -80,6 +80,7 @@ class Device:
     load_s: float  # work per step at the nominal clock
     count: int
     fixed_mhz: int | None = None  # its clock, if it did not apply a requested one
+    refused_mhz: int | None = None  # that request, which stays in force, as a hot device may cool down
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,6 +131,11 @@ class Clocks:
     reason: str
     request: Request
 
+    @property
+    def requested_mhz(self) -> tuple[int, ...]:
+        """What each device is to be asked for, so that it runs at its clock in `mhz`."""
+        return tuple(device.refused_mhz or mhz for device, mhz in zip(self.request.devices, self.mhz, strict=True))
+
 
 def choose(
     loads_s: Sequence[float],
@@ -165,12 +171,12 @@ def choose(
 
 
 def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
-    """Choose clocks again after some devices applied other ones than requested; these keep theirs from now on."""
+    """Choose clocks again after some devices applied other ones than requested; the others adapt to these."""
     if len(applied) != len(plan.mhz) or min(applied) <= 0:
         raise ValueError(f"applied = {tuple(applied)}: give a positive clock for each of {len(plan.mhz)} members")
     devices = tuple(
-        replace(device, fixed_mhz=mhz) if device.fixed_mhz or mhz != asked_mhz else device
-        for device, asked_mhz, mhz in zip(plan.request.devices, plan.mhz, applied, strict=True)
+        Device(device.load_s, device.count) if mhz == asked else replace(device, fixed_mhz=mhz, refused_mhz=asked)
+        for device, asked, mhz in zip(plan.request.devices, plan.requested_mhz, applied, strict=True)
     )
     return _solve(replace(plan.request, devices=devices))
 
@@ -304,14 +310,14 @@ class AvailableClocks:
 
 
 def common_clocks(by_member: Sequence[AvailableClocks]) -> AvailableClocks:
-    """Return the clocks that all devices can be set to.
+    """Return the clocks that all devices can be set to, and as the nominal clock the highest that any of them knows.
 
     If there are none, return those of any device, as clocks are chosen again when a device refuses one.
     """
     ranges = [frozenset(available.range_mhz) for available in by_member]
     shared = reduce(frozenset.intersection, ranges) or reduce(frozenset.union, ranges)
     return AvailableClocks(
-        nominal_mhz=min(available.nominal_mhz for available in by_member), range_mhz=tuple(sorted(shared))
+        nominal_mhz=max(available.nominal_mhz for available in by_member), range_mhz=tuple(sorted(shared))
     )
 
 

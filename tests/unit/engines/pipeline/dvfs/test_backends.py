@@ -5,12 +5,14 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.nvml import FakeNvml
 from support.planning import settle
 
 from elaswave.config import Dvfs, from_mapping
+from elaswave.engines.pipeline.dvfs import restorer
 from elaswave.engines.pipeline.dvfs.backends import Cpufreq, Nvml, Simulated, open_backend
 from elaswave.engines.pipeline.planner.dvfs import choose
 from elaswave.errors import ConfigError
@@ -29,7 +31,7 @@ forked = os.fork()  # holds copies of every descriptor, and outlives its parent
 if forked == 0:
     os.close(1)
     signal.pause()
-print(forked, flush=True)
+print(forked, backend._restorer._process.pid, flush=True)
 sys.stdin.read()
 """
 
@@ -43,7 +45,6 @@ def sysfs(tmp_path: Path) -> Path:
         for name, khz in {"cpuinfo_min_freq": 800_000, "cpuinfo_max_freq": 2_400_000}.items():
             (folder / name).write_text(f"{khz}\n")
         (folder / "scaling_max_freq").write_text("2000000\n")
-        (folder / "base_frequency").write_text("1800000\n")
     (tmp_path / "cpu1/cpufreq/scaling_available_frequencies").write_text("2400000 1800000 1200000 800000\n")
     return tmp_path
 
@@ -89,7 +90,7 @@ def test_cpufreq_sets_the_limit_and_gives_it_back(sysfs: Path):
     backend = Cpufreq(Dvfs(), [0, 1], sysfs)
     assert backend.range_mhz(1) == (800, 1200, 1800, 2400)
     assert (len(backend.range_mhz(0)), backend.range_mhz(0)[0], backend.range_mhz(0)[-1]) == (33, 800, 2400)
-    assert backend.nominal_mhz(0) == 1800
+    assert backend.nominal_mhz(0) == 0
     assert (backend.set(0, 1000), backend.set(1, 1300)) == (1000, 1200)
     assert limits(sysfs) == ["1000000", "1200000"]
     assert backend.get(1) == 1200
@@ -99,6 +100,52 @@ def test_cpufreq_sets_the_limit_and_gives_it_back(sysfs: Path):
     assert backend.set(1, 1300) == 1200
     backend.reset()
     assert limits(sysfs) == ["2000000", "2000000"]
+
+
+def test_a_shared_limit_is_the_highest_request_and_the_first_one_in_the_end(sysfs: Path):
+    (sysfs / "cpu1/cpufreq").rename(sysfs / "unused")
+    (sysfs / "cpu1/cpufreq").symlink_to(sysfs / "cpu0/cpufreq")
+    first = Cpufreq(Dvfs(), [0], sysfs)
+    assert first.set(0, 1600) == 1600
+    later = Cpufreq(Dvfs(), [1], sysfs)
+    assert later.set(1, 1000) == 1600
+    first.reset()
+    assert limits(sysfs) == ["1000000"] * 2
+    assert later.set(1, 1200, may_exceed=True) == 2000
+    later.set(1, 1200)
+    later.reset()
+    assert limits(sysfs) == ["2000000"] * 2
+    (sysfs / "cpu0/cpufreq/scaling_max_freq").write_text("1800000")  # nothing is remembered for the next job
+    first.set(0, 1000)
+    first.reset()
+    assert limits(sysfs) == ["1800000"] * 2
+
+
+def test_the_next_job_restores_what_a_killed_one_has_left(sysfs: Path):
+    restorer.request_limit(sysfs / "cpu0/cpufreq", f"{os.getpid()}/0", 900_000)
+    backend = Cpufreq(Dvfs(), [0], sysfs)
+    backend.reset()
+    assert limits(sysfs)[0] == "2000000"
+
+
+def test_a_limit_is_read_back_only_when_the_kernel_has_applied_it(sysfs: Path, monkeypatch: pytest.MonkeyPatch):
+    backend = Cpufreq(Dvfs(), [0], sysfs)
+    queued = []
+    write = Path.write_text
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "write_text", lambda *arguments: queued.append(arguments))
+        patch.setattr(restorer, "time", SimpleNamespace(sleep=lambda _: write(*queued.pop())))
+        assert backend.set(0, 1000) == 1000
+    backend.reset()
+
+
+def test_a_core_tells_its_real_clock_but_not_that_it_idles(sysfs: Path):
+    backend = Cpufreq(Dvfs(), [0], sysfs)
+    (sysfs / "cpu0/cpufreq/scaling_cur_freq").write_text("1700000")
+    assert (backend.get(0), backend.set(0, 1600, may_exceed=True), backend.set(0, 1900)) == (1700, 1700, 1900)
+    (sysfs / "cpu0/cpufreq/scaling_max_freq").write_text("1100000")  # as the kernel does for a hot core
+    assert backend.get(0) == 1100
+    backend.reset()
 
 
 def test_what_a_core_refuses_is_told_and_the_others_are_given_back(sysfs: Path):
@@ -111,7 +158,7 @@ def test_what_a_core_refuses_is_told_and_the_others_are_given_back(sysfs: Path):
     assert limit.read_text() == "2000000"
 
 
-@pytest.mark.parametrize("end", ["exit", "kill", "kill the group"])
+@pytest.mark.parametrize("end", ["exit", "kill", "kill the group", "SIGTERM, then SIGKILL to all"])
 def test_clocks_are_put_back_when_the_process_ends(sysfs: Path, end: str):
     setter = subprocess.Popen(
         [sys.executable, "-c", SETTER, str(sysfs)],
@@ -120,15 +167,21 @@ def test_clocks_are_put_back_when_the_process_ends(sysfs: Path, end: str):
         text=True,
         start_new_session=True,
     )
-    forked = int(setter.stdout.readline())
+    forked, watcher = map(int, setter.stdout.readline().split())
     assert limits(sysfs) == ["1200000", "1200000"]
     try:
         if end == "exit":
             setter.stdin.close()
         elif end == "kill":
             setter.kill()
-        else:
+        elif end == "kill the group":
+            os.kill(watcher, signal.SIGUSR1)
             os.killpg(setter.pid, signal.SIGKILL)
+        else:
+            os.kill(watcher, signal.SIGTERM)
+            wait_for(lambda: limits(sysfs) == ["2000000", "2000000"])
+            os.kill(watcher, signal.SIGKILL)
+            setter.kill()
         setter.stdout.read()  # ends when the restorer, which holds no end of it, cannot keep it open
         setter.wait(30)
         wait_for(lambda: limits(sysfs) == ["2000000", "2000000"])
@@ -165,12 +218,13 @@ def test_a_core_that_was_not_opened_is_refused(sysfs: Path):
 
 def test_nvml_locks_and_gives_back():
     library = FakeNvml()
+    library.locked[0] = (600, 600)  # by a job that was killed with its restorer
     backend = Nvml(Dvfs(), [0, 1], library)
-    assert library.locked == {0: (1500, 1500), 1: (1500, 1500)}
+    assert (library.locked, backend.nominal_mhz(0), backend.get(0)) == ({}, 0, 1500)
     assert backend.range_mhz(0) == (600, 900, 1200, 1500, 1980)
-    assert (backend.set(0, 1900), backend.set(0, 1900), backend.set(1, 900)) == (1980, 1980, 1500)
-    assert library.calls == ["init", (0, 1500), (1, 1500), (0, 1980)]
-    assert backend.get(0) == 1980
+    assert (backend.set(0, 1190), backend.set(0, 1900), backend.set(1, 900)) == (1200, 1500, 1500)
+    assert backend.set(1, 1200, may_exceed=True) == 1500
+    assert library.locked == {0: (1980, 1980), 1: (1200, 1980)}
     backend.reset()
     assert library.locked == {}
 

@@ -4,7 +4,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 from support.events import Memory
@@ -13,6 +13,7 @@ from support.planning import plan_of
 
 from elaswave.base.device import CPU
 from elaswave.config import Config, DvfsBackend, from_mapping
+from elaswave.engines.pipeline.dvfs import governor as governor_module
 from elaswave.engines.pipeline.dvfs.backends import Simulated
 from elaswave.engines.pipeline.dvfs.governor import NOT_YET, Governor, WorkerLocation, device_of
 from elaswave.engines.pipeline.dvfs.throttle import Throttle
@@ -37,11 +38,11 @@ class Workers:
         for rank, governor in enumerate(self.all):
             governor.open(WorkerLocation(rank=rank, local_rank=rank, cores=CORES))
 
-    def begin(self) -> None:
+    def begin(self, slowdowns: Sequence[float] | None = None) -> None:
         for governor in self.all:
             governor.set_supported_clocks([other.supported_mhz for other in self.all])
         for member, governor in enumerate(self.all):
-            governor.choose_for_plan(self.plan, member, COSTS)
+            governor.choose_for_plan(self.plan, member, COSTS, slowdowns)
 
     def commit(self, told: Sequence[int] | None = None) -> list[int]:
         """Everybody hears what everybody tells, once all rounds are over."""
@@ -95,6 +96,77 @@ def test_what_is_clipped_or_refused_is_chosen_around_by_all_alike(
     assert rounds[-1][1] == applied
     chosen = {governor.chosen.mhz for governor in workers.all if governor.chosen is not None}
     assert chosen == {tuple(rounds[-1])}
+
+
+@pytest.fixture
+def gpus(monkeypatch: pytest.MonkeyPatch) -> FakeNvml:
+    """Three T4, which boost to 1590 MHz; each reading of a clock is due at once."""
+    library = FakeNvml()
+    library.highest = dict.fromkeys(range(3), 1590)
+    library.nvmlDeviceGetHandleByIndex = int
+    library.nvmlDeviceGetSupportedGraphicsClocks = lambda *_: [mhz for mhz in range(300, 1591, 15) if mhz != 900]
+    monkeypatch.setitem(sys.modules, "pynvml", library)
+    monkeypatch.setattr(governor_module, "SAMPLE_S", 0.0)
+    return library
+
+
+def settle(workers: Workers, is_reached=lambda clocks: True) -> list[int]:
+    """Commit steps until the measured clocks are these, and all devices run as they are expected to."""
+    end_s = time.monotonic() + TIMEOUT_S
+    while not (is_reached(clocks := workers.commit()) and all(governor.is_settled for governor in workers.all)):
+        assert time.monotonic() < end_s
+        time.sleep(0.001)
+    return clocks
+
+
+def test_gpus_are_measured_under_load_and_only_those_that_wait_get_a_ceiling(plan: Plan, made, gpus) -> None:
+    made.append(workers := Workers(plan, backend="nvml"))
+    workers.begin()
+    for governor in workers.all:
+        while len(governor._readings_mhz) < governor_module.SAMPLES:
+            with governor.throttled(lambda part: nullcontext(), CPU, pytest.fail)(StepPart.FORWARD):
+                pass
+    assert gpus.locked == {}
+    clocks = settle(workers)
+    assert [governor.supported_mhz[0] for governor in workers.all] == [1590] * 3
+    assert clocks[1] == 1590 > clocks[0]
+    assert gpus.locked == {rank: (mhz, mhz) for rank, mhz in enumerate(clocks)}
+    num_events = len(workers.kept.events)
+    workers.commit(told=[clocks[0], 1575, clocks[2]])
+    assert len(workers.kept.events) == num_events, "a step of the clock is noise"
+
+
+def test_a_nominal_clock_that_was_measured_too_low_holds_no_gpu_back(plan: Plan, made, gpus) -> None:
+    made.append(workers := Workers(plan, backend="nvml"))
+    workers.begin()
+    workers.commit(told=[585] * 3)
+    clocks = settle(workers)
+    assert workers.all[0].chosen.request.profile.nominal_mhz == clocks[1] == 1590
+    workers.all[2].supported_mhz[0] = 0  # as in a replacement
+    workers.begin()
+    assert settle(workers) == clocks
+
+
+def test_heat_is_noticed_at_any_time_and_so_is_its_end(plan: Plan, made, gpus) -> None:
+    made.append(workers := Workers(plan, backend="nvml"))
+    workers.begin()
+    cool = settle(workers)
+    gpus.highest[1] = 1005
+    hot = settle(workers, lambda clocks: clocks[1] == 1005)
+    assert hot[0] < cool[0]
+    assert gpus.locked[1] == (1590, 1590)
+    assert workers.all[1].event_fields(1.0, 1.0)["mhz"] == 1005
+    assert workers.all[0].slowdown > workers.all[1].slowdown == 1.0, "the planner is to see a straggler"
+    gpus.highest[1] = 1590
+    assert settle(workers, lambda clocks: clocks[1] == 1590) == cool
+
+
+def test_the_heat_of_a_straggler_is_not_counted_twice(plan: Plan, made, gpus) -> None:
+    made.append(workers := Workers(plan, backend="nvml"))
+    gpus.highest[1] = 1005
+    workers.begin(slowdowns=[1.0, 1.5, 1.0])
+    assert settle(workers)[1] == 1005
+    assert all(event["settled"] for event in workers.kept.events)
 
 
 def test_nothing_is_decided_until_all_have_reported_their_clocks(plan: Plan, made: list[Workers]) -> None:

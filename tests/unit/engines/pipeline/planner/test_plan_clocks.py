@@ -38,7 +38,7 @@ def test_a_timetable_that_is_known_changes_nothing():
 )
 def test_what_all_devices_can_be_set_to(ranges: tuple[tuple[int, ...], ...], expected: tuple[int, ...]):
     found = common_clocks([AvailableClocks(nominal_mhz=row[-1], range_mhz=row) for row in ranges])
-    assert found == AvailableClocks(nominal_mhz=1000, range_mhz=expected)
+    assert found == AvailableClocks(nominal_mhz=max(map(max, ranges)), range_mhz=expected)
 
 
 def test_a_slow_member_is_raised_and_its_peers_are_lowered():
