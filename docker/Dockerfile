@@ -23,5 +23,7 @@ RUN pip install --no-cache-dir '.[viz]'
 RUN useradd --uid 1000 --create-home trainer && mkdir /runs && chown trainer /runs
 USER 1000
 ENV ELASWAVE_RUNS=/runs OMP_NUM_THREADS=1
+# GKE mounts the driver here, and leaves it to the image to look for it
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=$PATH:/usr/local/nvidia/bin
 
 ENTRYPOINT ["torchrun"]

@@ -18,9 +18,7 @@ name: elaswave
 
 x-host: &host
   image: elaswave
-  build:
-    context: ..
-    dockerfile: docker/Dockerfile
+  pull_policy: never # host1 builds it; several builds of one tag can fail with "already exists"
   environment:
     ELASWAVE_SECRET: ${ELASWAVE_SECRET:?set it to a random text of 16 characters or more}
     # after `docker compose stop` and `up` the job resumes; these hold where the script has not chosen itself
@@ -43,6 +41,9 @@ services:
   host1:
     <<: *host
     hostname: host1
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
   host2:
     <<: *host
     hostname: host2

@@ -1,5 +1,5 @@
 # ElasWave as a runtime of Kubeflow Trainer v2: a TrainJob that runs `torchrun train.py` survives failed pods. Build
-# docker/Dockerfile, push it to your registry, and set `image` below; any image with elaswave will do.
+# docker/Dockerfile, push it to your registry, and set each `image` below; any image with elaswave will do.
 #
 #   kubectl apply -f launch/kubeflow/runtime.yaml
 #
@@ -47,6 +47,15 @@ spec:
                     - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                   securityContext:
                     fsGroup: 1000 # the image's user, who has to write to the volume of the runs
+                    fsGroupChangePolicy: OnRootMismatch # or each new pod waits until all checkpoints have been given to that group
+                  initContainers: # most CSI drivers ignore fsGroup for a volume that several machines share
+                    - name: open-runs
+                      image: registry.example/elaswave:0.5.0
+                      imagePullPolicy: IfNotPresent
+                      securityContext: {runAsUser: 0}
+                      command: [sh, -c, "chgrp 1000 /runs && chmod g+rwxs /runs || echo the storage must let user 1000 write"]
+                      volumeMounts:
+                        - {name: runs, mountPath: /runs}
                   containers:
                     - name: node
                       image: registry.example/elaswave:0.5.0

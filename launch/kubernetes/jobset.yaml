@@ -1,5 +1,5 @@
 # A training job on Kubernetes: one pod per worker, of which each is replaced alone. Needs Kubernetes 1.29 and JobSet
-# (jobset.sigs.k8s.io). Build docker/Dockerfile, push it to your registry, and set `image` here and in monitor.yaml.
+# (jobset.sigs.k8s.io). Build docker/Dockerfile, push it to your registry, and set each `image` here and in monitor.yaml.
 #
 #   kubectl create secret generic elaswave --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
 #   kubectl create configmap elaswave --from-file=train.py
@@ -59,6 +59,15 @@ spec:
                             app: elaswave
               securityContext:
                 fsGroup: 1000 # the image's user, who has to write to the volume of the runs
+                fsGroupChangePolicy: OnRootMismatch # or each new pod waits until all checkpoints have been given to that group
+              initContainers: # most CSI drivers ignore fsGroup for a volume that several machines share
+                - name: open-runs
+                  image: registry.example/elaswave:0.5.0
+                  imagePullPolicy: IfNotPresent
+                  securityContext: {runAsUser: 0}
+                  command: [sh, -c, "chgrp 1000 /runs && chmod g+rwxs /runs || echo the storage must let user 1000 write"]
+                  volumeMounts:
+                    - {name: runs, mountPath: /runs}
               containers:
                 - name: worker
                   image: registry.example/elaswave:0.5.0

@@ -20,6 +20,7 @@ spec:
     spec:
       securityContext:
         fsGroup: 1000 # the image's user
+        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: monitor
           image: registry.example/elaswave:0.5.0 # as in jobset.yaml

@@ -1,5 +1,6 @@
 """Recipes for clusters: linted, checked against schemas, and where it is possible run."""
 
+import os
 import re
 import subprocess
 import sys
@@ -59,6 +60,23 @@ def test_a_pod_has_a_gpu_and_knows_its_grace_period(recipe):
     assert f"notice_s={pod['terminationGracePeriodSeconds']}," in str(container)
 
 
+@pytest.mark.parametrize("recipe", ["jobset", "kubeflow"])
+def test_a_pod_opens_the_volume_of_the_runs_to_its_user(recipe, tmp_path):
+    """As where the storage's driver ignores `fsGroup`. Storage that forbids it doesn't fail the pod."""
+    pod = recipes.batch_job(recipe)["spec"]["template"]["spec"]
+    (init,) = pod["initContainers"]
+    assert (init["image"], init["securityContext"]) == (pod["containers"][0]["image"], {"runAsUser": 0})
+    assert all(mount in pod["containers"][0]["volumeMounts"] for mount in init["volumeMounts"])
+    for folder in (tmp_path / "missing", tmp_path):
+        run(*(word.replace("/runs", str(folder)) for word in init["command"]))
+    if os.geteuid() == 0:
+        assert (tmp_path.stat().st_gid, tmp_path.stat().st_mode & 0o2070) == (pod["securityContext"]["fsGroup"], 0o2070)
+
+
+def test_the_image_looks_for_the_driver_where_gke_mounts_it():
+    assert re.search(r"^ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64\b", (ROOT / "docker/Dockerfile").read_text(), re.M)
+
+
 def test_kubeflow_knows_every_field():
     """Its own models drop what they don't know."""
     runtime, trainjob = (recipes.read(f"launch/kubeflow/{name}.yaml") for name in ("runtime", "trainjob"))
@@ -78,6 +96,8 @@ def test_kubeflow_knows_every_field():
 
 def test_compose_starts_eight_workers_on_four_hosts():
     hosts = yaml.safe_load((ROOT / "docker/compose.yaml").read_text())["services"]
+    assert [name for name, service in hosts.items() if "build" in service] == ["host1"]
+    assert {(service["image"], service["pull_policy"]) for service in hosts.values()} == {("elaswave", "never")}
     monitor = hosts.pop("monitor")
     check_monitor(monitor["entrypoint"] + monitor["command"])
     assert [host["hostname"] for host in hosts.values()] == list(hosts) == ["host1", "host2", "host3", "host4"]
