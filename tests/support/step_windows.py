@@ -17,7 +17,7 @@ import sys
 from support.training import wait_until
 
 from elaswave import train
-from elaswave.engines.pipeline import restore
+from elaswave.engines.pipeline import origin
 from elaswave.engines.pipeline.local_shards import LocalShards
 from elaswave.engines.pipeline.step import StepEngine
 from elaswave.state.zero import stepper
@@ -105,7 +105,7 @@ class Windows:
         wrap(StepEngine, "_send_update", send_update)
         wrap(LocalShards, "step", step)
         wrap(ShardSnapshot, "apply_update", apply_update)
-        wrap(restore, "roll_forward", roll_forward)
+        wrap(origin, "roll_forward", roll_forward)
 
 
 def wrap(owner, name, wrapper):

@@ -1,0 +1,255 @@
+"""Chooses the version of the state that a recovery restores, and finds where it is."""
+
+import contextlib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.ranges import Range, intersect
+from elaswave.base.tensor_blocks import Scalars
+from elaswave.communicator.group import Group
+from elaswave.config import Denormals
+from elaswave.core.collective_backend import signed, unsigned
+from elaswave.core.denormals import choose_denormals
+from elaswave.engines.pipeline.checkpoints import find_checkpoint, load_checkpoint
+from elaswave.engines.pipeline.execution.layers import Layers
+from elaswave.engines.pipeline.execution.stage import Stage
+from elaswave.engines.pipeline.local_shards import LocalShards, ShardDigests, digest_part
+from elaswave.engines.pipeline.recovery_reports import (
+    RecoveryReports,
+    align_buffers,
+    align_weights,
+    compare_fingerprints,
+    find_damaged_shards,
+    gather_recovery_reports,
+    load_buffers,
+    roll_forward,
+)
+from elaswave.errors import CorruptState, PeerLost, Unrecoverable
+from elaswave.state.numerics.digests import combine, fingerprint
+from elaswave.state.zero.interleaved_layout import Layout, cut
+from elaswave.state.zero.optimizer import make_shard
+from elaswave.state.zero.remap import Part
+from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, choose
+from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
+
+if TYPE_CHECKING:
+    from elaswave.engines.pipeline.engine import PipelineEngine
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Origin:
+    """The place from which the state of a step (`version`) is restored.
+
+    Attributes:
+        holders, servers: per shard, the workers that have it, owners first; and the one that reports its digest.
+        source: this worker's part of the layout, if it has one.
+        announced_digest: digest of the whole state at its commit; None until it is known.
+        filled: this worker's part of the new layout, if that is filled already.
+        is_intact: no member was lost and nothing is damaged: all members are at this version, and have all weights of
+            the layout.
+    """
+
+    version: int
+    layout_number: int
+    layout: Layout
+    holders: Sequence[Sequence[str]]
+    servers: Sequence[str]
+    parts: Mapping[int, Part]
+    scalars: Scalars
+    source: LocalShards | None = None
+    announced_digest: int | None = None
+    name: str = "the members"
+    filled: LocalShards | None = None
+    is_intact: bool = False
+
+
+def choose_origin(
+    engine: "PipelineEngine", new_number: int, is_intact: bool
+) -> tuple[RecoveryReports, Origin, tuple[int, ...]]:
+    """Choose the newest state that the workers' shards and snapshots cover, without those found corrupted.
+
+    Returns the workers' reports, where that state is, and the digest that each unit of weights (a layer's, or a tied
+    weight) must have.
+
+    When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
+    the state differs from its announced digest, and no single part is known to be wrong.
+    """
+    known_damaged = roll_forward(engine)
+    while True:
+        reports = gather_recovery_reports(engine, new_number, known_damaged)
+        damaged = set[ShardOffer]()
+        decision = choose(reports.offers)
+        if is_intact and reports.num_intact == len(reports.offers):
+            assert isinstance(decision, RestorePlan)
+            origin = replace(_origin_in_members(engine, decision, reports), is_intact=True)
+            return reports, origin, engine.state.weight_digests
+        if isinstance(decision, LostState):
+            origin = _origin_of_new_job(engine, new_number, decision, reports)
+        else:
+            align_buffers(engine.stage.layers, engine.member.world(), reports.buffer_reports)
+            origin = _origin_in_members(engine, decision, reports)
+        served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
+        if isinstance(decision, RestorePlan) and engine.member.config.snapshot.verify:
+            state_digests = {shard: digests.state for shard, digests in served.items()}
+            damaged = find_damaged_shards(engine, decision, known_damaged, state_digests)
+        sums = torch.tensor([len(damaged), *_combined(engine.stage, served.values())], dtype=torch.int64)
+        engine.member.world().all_reduce(sums)
+        num_damaged, total, *weight_digests = sums.tolist()
+        if num_damaged:
+            known_damaged |= damaged
+            continue
+        if origin.announced_digest not in (None, unsigned(total)):
+            raise CorruptState(
+                f"the state of step {origin.version} to restore from {origin.name} has digest {unsigned(total):016x}, "
+                f"but {origin.announced_digest:016x} was announced"
+            )
+        return reports, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
+
+
+def _origin_of_new_job(engine: "PipelineEngine", number: int, lost: LostState, reports: RecoveryReports) -> Origin:
+    """Fill new shards from the initial weights or a checkpoint, as the members have no complete state.
+
+    Raises Unrecoverable instead if the job has committed a step.
+    """
+    if lost.layout_epoch is not None and engine.member.has_committed_step:
+        with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
+            engine.member.world().barrier()
+        why = (
+            f"more workers failed at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
+        )
+        if reports.damaged:
+            why = f"and damaged: {', '.join(reports.damaged)}"
+        raise Unrecoverable(
+            f"shards {list(lost.shards)} of step {lost.version} are gone with all their snapshots; {why}. "
+            f"{engine.member.checkpoints.advice()}"
+        )
+    if engine.member.has_committed_step:
+        raise Unrecoverable(f"every worker that held state is gone. {engine.member.checkpoints.advice()}")
+    shards = make_empty_shards(engine, number)
+    version = 0
+    total = None
+    name = "the initial weights"
+    layers = engine.stage.layers
+    engine.member.folder_trial.run(engine.member.world(), writes=True)
+    if (folder := find_checkpoint(engine)) is not None:
+        version, total = load_checkpoint(engine, shards, folder)
+        name = f"checkpoint {folder}"
+        if not load_buffers(layers, engine.member.world(), folder):
+            align_buffers(layers, engine.member.world(), reports.buffer_reports)
+    else:
+        choose_denormals(engine.member, Denormals.FLUSH)
+        align_buffers(layers, engine.member.world(), reports.buffer_reports)
+        align_weights(layers, engine.member.world(), reports.buffer_reports)
+        shards.optimizer.initialise(_initial_shard(layers, engine.member.world(), shards.layout.ranges(shards.index)))
+    engine.stage.trial_step = version + 1
+    return Origin(
+        version=version,
+        layout_number=number,
+        layout=shards.layout,
+        holders=[(worker_id,) for worker_id in engine.plan.worker_ids],
+        servers=engine.plan.worker_ids,
+        parts={shards.index: shards.part(shards.index, version)},
+        scalars=shards.optimizer.state(version).scalars,
+        announced_digest=total,
+        name=name,
+        filled=shards,
+    )
+
+
+def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
+    """Return the initial values of this worker's shard in float32, building one layer at a time."""
+    pieces = list[torch.Tensor]()
+    fingerprints = list[int]()  # a fingerprint of each unit's values, which members compare
+    for unit, (start, stop) in enumerate(layers.parameter_table.unit_bounds):
+        wanted = intersect(ranges, [(start, stop)])
+        values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
+        pieces += [values[first - start : last - start] for first, last in wanted]
+        fingerprints += fingerprint(values)
+    compare_fingerprints(layers, group, fingerprints)
+    return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
+
+
+def _origin_in_members(engine: "PipelineEngine", decision: RestorePlan, reports: RecoveryReports) -> Origin:
+    """Describe where the state to restore lies among the survivors, with the shards of it that this worker has."""
+    kept = engine.state.kept_shards()
+    source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
+    parts: dict[int, Part] = {}
+    if source is None:
+        layout = cut(
+            engine.stage.layers.parameter_table.unit_sizes(),
+            len(decision.holders),
+            engine.member.config.parallelism.zero_layout,
+            buckets=reports.layouts[decision.layout_epoch],
+        )
+    else:
+        layout = source.layout
+        offered = {offer.shard for offer in source.offers() if offer.version == decision.version}
+        parts = {shard: source.part(shard, decision.version) for shard in offered}
+    return Origin(
+        version=decision.version,
+        layout_number=decision.layout_epoch,
+        layout=layout,
+        holders=decision.holders,
+        servers=decision.servers,
+        parts=parts,
+        scalars=reports.scalars[decision.version],
+        source=source,
+        announced_digest=reports.state_digests.get(decision.version),
+    )
+
+
+def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
+    """Digest the shards of the state to restore that this worker was chosen to verify; return them by shard."""
+    return {
+        shard: digest_part(origin.parts[shard], stage.layers.parameter_table.unit_bounds, stage.weights.dtype)
+        for shard, server in enumerate(origin.servers)
+        if server == worker_id
+    }
+
+
+def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]:
+    """Return this worker's part of the checksums that verify a state before it is restored.
+
+    First comes the checksum of its shards, then that of their weights in each unit (a layer's weights, or a tied
+    weight). The sum over all workers is the checksum of the whole state.
+    """
+    bounds = stage.layers.parameter_table.unit_bounds
+    units = [combine(digests.units[unit] for digests in part_digests) for unit in range(len(bounds))]
+    return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
+
+
+def planned_layout(engine: "PipelineEngine") -> Layout:
+    """Return which elements of the optimizer state each member owns under the present plan."""
+    return engine.plan.shard_layout(
+        engine.stage.layers.parameter_table.unit_sizes(), engine.member.config.parallelism.zero_layout
+    )
+
+
+def make_empty_shards(engine: "PipelineEngine", number: int) -> LocalShards:
+    """Allocate this worker's shard and snapshots for the present plan, unfilled; `number` identifies the layout."""
+    rule = engine.optimizer_handle.rule
+    config = engine.member.config
+    plan = engine.plan
+    index = engine.member.index
+    layout = planned_layout(engine)
+    optimizer = make_shard(rule, layout.ranges(index), engine.stage.device)
+
+    def make_snapshot(shard: int) -> ShardSnapshot:
+        return ShardSnapshot(layout.ranges(shard), rule.schema.kinds, rule, optimizer.device)
+
+    return LocalShards(
+        layout_number=number,
+        index=index,
+        layout=layout,
+        optimizer=optimizer,
+        snapshots=Snapshots(
+            engine.member.world(),
+            layout_epoch=number,
+            holders=plan.holders(config.snapshot.copies),
+            make_snapshot=make_snapshot,
+        ),
+        owners=plan.worker_ids,
+    )
