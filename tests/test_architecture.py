@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import grimp
@@ -73,6 +74,13 @@ def test_no_file_of_the_core_or_the_loop_imports_in_a_circle():
     modules = graph.find_descendants("elaswave.core") | graph.find_descendants("elaswave.script.loop")
     imports = [(module, imported) for module in modules for imported in graph.find_modules_directly_imported_by(module)]
     assert [chain for module, imported in imports if (chain := graph.find_shortest_chain(imported, module))] == []
+
+
+def test_no_file_of_the_pipeline_imports_in_a_circle_even_for_types():
+    graph = grimp.build_graph("elaswave", cache_dir=None)
+    modules = graph.find_descendants("elaswave.engines.pipeline")
+    imports = {module: graph.find_modules_directly_imported_by(module) & modules for module in modules}
+    TopologicalSorter(imports).prepare()  # raises CycleError, which names the files
 
 
 def test_types():

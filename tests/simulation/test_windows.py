@@ -53,8 +53,8 @@ def test_many_seeds(first: int):
             pytest.fail(explain(scenario))
 
 
-def never(engine: Any) -> None:
-    for held in engine.state.kept_shards():
+def never(member: Any, stage: None, state: Any) -> None:
+    for held in state.kept_shards():
         held.roll_forward(0)
 
 
@@ -65,9 +65,9 @@ def within_reach(held: Held) -> list[tuple[int, int]]:
     return [*updates, *((offer.shard, offer.version) for offer in held.offers())]
 
 
-def whenever_offers_are_complete(engine: Any) -> None:
-    kept = engine.state.kept_shards()
-    rows = engine.member.world().tell("reach", {held.layout_number: within_reach(held) for held in kept})
+def whenever_offers_are_complete(member: Any, stage: None, state: Any) -> None:
+    kept = state.kept_shards()
+    rows = member.world().tell("reach", {held.layout_number: within_reach(held) for held in kept})
     for held in kept:
         reach = {pair for row in rows.values() for pair in row.get(held.layout_number, ())}
         complete = [step for _, step in reach if all((shard, step) in reach for shard in range(held.num_shards))]

@@ -155,11 +155,9 @@ class Members:
             return rows
 
         def roll_forward(shards: LocalShards) -> None:
-            member = SimpleNamespace(world=lambda: None, recorder=None, config=SimpleNamespace(snapshot=SETTINGS))
-            engine: Any = SimpleNamespace(
-                member=member, stage=STAGE, state=SimpleNamespace(kept_shards=lambda: [shards])
-            )
-            damaged = recovery_reports.roll_forward(engine)
+            member: Any = SimpleNamespace(world=lambda: None, recorder=None, config=SimpleNamespace(snapshot=SETTINGS))
+            state: Any = SimpleNamespace(kept_shards=lambda: [shards])
+            damaged = recovery_reports.roll_forward(member, STAGE, state)
             offers[f"w{shards.index}"] = [offer for offer in shards.offers() if offer not in damaged]
 
         def report(recorder: None, shard: int, version: int, *, is_owner: bool) -> None:

@@ -93,12 +93,12 @@ class Windows:
                 in_second_block(die)
             original(snapshot)
 
-        def roll_forward(original, engine):
-            self._member = engine.member
+        def roll_forward(original, member, stage, state):
+            self._member = member
             if self.has("rounds"):
                 stepper.step_block = rounding_differently
-            damaged = original(engine)
-            if engine.state.has_layout and self.is_due("rolled", engine.shards.decided):
+            damaged = original(member, stage, state)
+            if state.has_layout and self.is_due("rolled", state.shards.decided):
                 die()
             return damaged
 

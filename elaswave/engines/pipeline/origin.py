@@ -3,40 +3,41 @@
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import torch
 
 from elaswave.base.ranges import Range, intersect
 from elaswave.base.tensor_blocks import Scalars
 from elaswave.communicator.group import Group
-from elaswave.config import Denormals
+from elaswave.config import Config, Denormals
 from elaswave.core.collective_backend import signed, unsigned
 from elaswave.core.denormals import choose_denormals
-from elaswave.engines.pipeline.checkpoints import find_checkpoint, load_checkpoint
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.checkpoints import ShardLoader
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.local_shards import LocalShards, ShardDigests, digest_part
+from elaswave.engines.pipeline.planner.plan import Plan
 from elaswave.engines.pipeline.recovery_reports import (
     RecoveryReports,
+    Reporter,
     align_buffers,
     align_weights,
     compare_fingerprints,
     find_damaged_shards,
-    gather_recovery_reports,
     load_buffers,
     roll_forward,
 )
+from elaswave.engines.pipeline.registered import RegisteredOptimizer
+from elaswave.engines.pipeline.sharded_state import ShardedState
 from elaswave.errors import CorruptState, PeerLost, Unrecoverable
 from elaswave.state.numerics.digests import combine, fingerprint
 from elaswave.state.zero.interleaved_layout import Layout, cut
 from elaswave.state.zero.optimizer import make_shard
 from elaswave.state.zero.remap import Part
+from elaswave.state.zero.schema import UpdateRule
 from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, choose
 from elaswave.state.zero.snapshots import ShardSnapshot, Snapshots
-
-if TYPE_CHECKING:
-    from elaswave.engines.pipeline.engine import PipelineEngine
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,97 +67,145 @@ class Origin:
     is_intact: bool = False
 
 
-def choose_origin(
-    engine: "PipelineEngine", new_number: int, is_intact: bool
-) -> tuple[RecoveryReports, Origin, tuple[int, ...]]:
-    """Choose the newest state that the workers' shards and snapshots cover, without those found corrupted.
+class OriginChooser:
+    """Chooses the state that one recovery restores, with all members of its `plan`."""
 
-    Returns the workers' reports, where that state is, and the digest that each unit of weights (a layer's, or a tied
-    weight) must have.
+    def __init__(
+        self,
+        member: Member,
+        stage: Stage,
+        optimizer: RegisteredOptimizer,
+        plan: Plan,
+        state: ShardedState,
+        reporter: Reporter,
+    ) -> None:
+        self._member = member
+        self._stage = stage
+        self._optimizer = optimizer
+        self._plan = plan
+        self._state = state
+        self._reporter = reporter
 
-    When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
-    the state differs from its announced digest, and no single part is known to be wrong.
-    """
-    known_damaged = roll_forward(engine)
-    while True:
-        reports = gather_recovery_reports(engine, new_number, known_damaged)
-        damaged = set[ShardOffer]()
-        decision = choose(reports.offers)
-        if is_intact and reports.num_intact == len(reports.offers):
-            assert isinstance(decision, RestorePlan)
-            origin = replace(_origin_in_members(engine, decision, reports), is_intact=True)
-            return reports, origin, engine.state.weight_digests
-        if isinstance(decision, LostState):
-            origin = _origin_of_new_job(engine, new_number, decision, reports)
-        else:
-            align_buffers(engine.stage.layers, engine.member.world(), reports.buffer_reports)
-            origin = _origin_in_members(engine, decision, reports)
-        served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
-        if isinstance(decision, RestorePlan) and engine.member.config.snapshot.verify:
-            state_digests = {shard: digests.state for shard, digests in served.items()}
-            damaged = find_damaged_shards(engine, decision, known_damaged, state_digests)
-        sums = torch.tensor([len(damaged), *_combined(engine.stage, served.values())], dtype=torch.int64)
-        engine.member.world().all_reduce(sums)
-        num_damaged, total, *weight_digests = sums.tolist()
-        if num_damaged:
-            known_damaged |= damaged
-            continue
-        if origin.announced_digest not in (None, unsigned(total)):
-            raise CorruptState(
-                f"the state of step {origin.version} to restore from {origin.name} has digest {unsigned(total):016x}, "
-                f"but {origin.announced_digest:016x} was announced"
+    def choose(self, new_number: int, is_intact: bool) -> tuple[RecoveryReports, Origin, tuple[int, ...]]:
+        """Choose the newest state that the workers' shards and snapshots cover, without those found corrupted.
+
+        Returns the workers' reports, where that state is, and the digest that each unit of weights (a layer's, or a
+        tied weight) must have.
+
+        When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises
+        CorruptState if the state differs from its announced digest, and no single part is known to be wrong.
+        """
+        known_damaged = roll_forward(self._member, self._stage, self._state)
+        while True:
+            reports = self._reporter.gather(new_number, known_damaged)
+            damaged = set[ShardOffer]()
+            decision = choose(reports.offers)
+            if is_intact and reports.num_intact == len(reports.offers):
+                assert isinstance(decision, RestorePlan)
+                origin = replace(self._origin_in_members(decision, reports), is_intact=True)
+                return reports, origin, self._state.weight_digests
+            if isinstance(decision, LostState):
+                origin = self._origin_of_new_job(new_number, decision, reports)
+            else:
+                align_buffers(self._stage.layers, self._member.world(), reports.buffer_reports)
+                origin = self._origin_in_members(decision, reports)
+            served = _served_digests(self._stage, self._member.client.worker_id, origin)
+            if isinstance(decision, RestorePlan) and self._member.config.snapshot.verify:
+                state_digests = {shard: digests.state for shard, digests in served.items()}
+                damaged = find_damaged_shards(
+                    self._member.recorder, self._state, decision, known_damaged, state_digests
+                )
+            sums = torch.tensor([len(damaged), *_combined(self._stage, served.values())], dtype=torch.int64)
+            self._member.world().all_reduce(sums)
+            num_damaged, total, *weight_digests = sums.tolist()
+            if num_damaged:
+                known_damaged |= damaged
+                continue
+            if origin.announced_digest not in (None, unsigned(total)):
+                raise CorruptState(
+                    f"the state of step {origin.version} to restore from {origin.name} has digest "
+                    f"{unsigned(total):016x}, but {origin.announced_digest:016x} was announced"
+                )
+            return reports, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
+
+    def _origin_of_new_job(self, number: int, lost: LostState, reports: RecoveryReports) -> Origin:
+        """Fill new shards from the initial weights or a checkpoint, as the members have no complete state.
+
+        Raises Unrecoverable instead if the job has committed a step.
+        """
+        if lost.layout_epoch is not None and self._member.has_committed_step:
+            with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
+                self._member.world().barrier()
+            copies = self._member.config.snapshot.copies
+            why = f"more workers failed at once than snapshot.copies = {copies} can make up for"
+            if reports.damaged:
+                why = f"and damaged: {', '.join(reports.damaged)}"
+            raise Unrecoverable(
+                f"shards {list(lost.shards)} of step {lost.version} are gone with all their snapshots; {why}. "
+                f"{self._member.checkpoints.advice()}"
             )
-        return reports, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
-
-
-def _origin_of_new_job(engine: "PipelineEngine", number: int, lost: LostState, reports: RecoveryReports) -> Origin:
-    """Fill new shards from the initial weights or a checkpoint, as the members have no complete state.
-
-    Raises Unrecoverable instead if the job has committed a step.
-    """
-    if lost.layout_epoch is not None and engine.member.has_committed_step:
-        with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
-            engine.member.world().barrier()
-        why = (
-            f"more workers failed at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
+        if self._member.has_committed_step:
+            raise Unrecoverable(f"every worker that held state is gone. {self._member.checkpoints.advice()}")
+        shards = make_empty_shards(self._member, self._stage, self._optimizer.rule, self._plan, number)
+        version = 0
+        total = None
+        name = "the initial weights"
+        layers = self._stage.layers
+        self._member.folder_trial.run(self._member.world(), writes=True)
+        loader = ShardLoader(self._member, self._stage, self._optimizer)
+        if (folder := loader.find()) is not None:
+            version, total = loader.load(shards, folder)
+            name = f"checkpoint {folder}"
+            if not load_buffers(layers, self._member.world(), folder):
+                align_buffers(layers, self._member.world(), reports.buffer_reports)
+        else:
+            choose_denormals(self._member, Denormals.FLUSH)
+            align_buffers(layers, self._member.world(), reports.buffer_reports)
+            align_weights(layers, self._member.world(), reports.buffer_reports)
+            shards.optimizer.initialise(
+                _initial_shard(layers, self._member.world(), shards.layout.ranges(shards.index))
+            )
+        self._stage.trial_step = version + 1
+        return Origin(
+            version=version,
+            layout_number=number,
+            layout=shards.layout,
+            holders=[(worker_id,) for worker_id in self._plan.worker_ids],
+            servers=self._plan.worker_ids,
+            parts={shards.index: shards.part(shards.index, version)},
+            scalars=shards.optimizer.state(version).scalars,
+            announced_digest=total,
+            name=name,
+            filled=shards,
         )
-        if reports.damaged:
-            why = f"and damaged: {', '.join(reports.damaged)}"
-        raise Unrecoverable(
-            f"shards {list(lost.shards)} of step {lost.version} are gone with all their snapshots; {why}. "
-            f"{engine.member.checkpoints.advice()}"
+
+    def _origin_in_members(self, decision: RestorePlan, reports: RecoveryReports) -> Origin:
+        """Describe where the state to restore lies among the survivors, with the shards of it that this worker has."""
+        kept = self._state.kept_shards()
+        source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
+        parts: dict[int, Part] = {}
+        if source is None:
+            layout = cut(
+                self._stage.layers.parameter_table.unit_sizes(),
+                len(decision.holders),
+                self._member.config.parallelism.zero_layout,
+                buckets=reports.layouts[decision.layout_epoch],
+            )
+        else:
+            layout = source.layout
+            offered = {offer.shard for offer in source.offers() if offer.version == decision.version}
+            parts = {shard: source.part(shard, decision.version) for shard in offered}
+        return Origin(
+            version=decision.version,
+            layout_number=decision.layout_epoch,
+            layout=layout,
+            holders=decision.holders,
+            servers=decision.servers,
+            parts=parts,
+            scalars=reports.scalars[decision.version],
+            source=source,
+            announced_digest=reports.state_digests.get(decision.version),
         )
-    if engine.member.has_committed_step:
-        raise Unrecoverable(f"every worker that held state is gone. {engine.member.checkpoints.advice()}")
-    shards = make_empty_shards(engine, number)
-    version = 0
-    total = None
-    name = "the initial weights"
-    layers = engine.stage.layers
-    engine.member.folder_trial.run(engine.member.world(), writes=True)
-    if (folder := find_checkpoint(engine)) is not None:
-        version, total = load_checkpoint(engine, shards, folder)
-        name = f"checkpoint {folder}"
-        if not load_buffers(layers, engine.member.world(), folder):
-            align_buffers(layers, engine.member.world(), reports.buffer_reports)
-    else:
-        choose_denormals(engine.member, Denormals.FLUSH)
-        align_buffers(layers, engine.member.world(), reports.buffer_reports)
-        align_weights(layers, engine.member.world(), reports.buffer_reports)
-        shards.optimizer.initialise(_initial_shard(layers, engine.member.world(), shards.layout.ranges(shards.index)))
-    engine.stage.trial_step = version + 1
-    return Origin(
-        version=version,
-        layout_number=number,
-        layout=shards.layout,
-        holders=[(worker_id,) for worker_id in engine.plan.worker_ids],
-        servers=engine.plan.worker_ids,
-        parts={shards.index: shards.part(shards.index, version)},
-        scalars=shards.optimizer.state(version).scalars,
-        announced_digest=total,
-        name=name,
-        filled=shards,
-    )
 
 
 def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
@@ -170,35 +219,6 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
         fingerprints += fingerprint(values)
     compare_fingerprints(layers, group, fingerprints)
     return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
-
-
-def _origin_in_members(engine: "PipelineEngine", decision: RestorePlan, reports: RecoveryReports) -> Origin:
-    """Describe where the state to restore lies among the survivors, with the shards of it that this worker has."""
-    kept = engine.state.kept_shards()
-    source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
-    parts: dict[int, Part] = {}
-    if source is None:
-        layout = cut(
-            engine.stage.layers.parameter_table.unit_sizes(),
-            len(decision.holders),
-            engine.member.config.parallelism.zero_layout,
-            buckets=reports.layouts[decision.layout_epoch],
-        )
-    else:
-        layout = source.layout
-        offered = {offer.shard for offer in source.offers() if offer.version == decision.version}
-        parts = {shard: source.part(shard, decision.version) for shard in offered}
-    return Origin(
-        version=decision.version,
-        layout_number=decision.layout_epoch,
-        layout=layout,
-        holders=decision.holders,
-        servers=decision.servers,
-        parts=parts,
-        scalars=reports.scalars[decision.version],
-        source=source,
-        announced_digest=reports.state_digests.get(decision.version),
-    )
 
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
@@ -221,21 +241,17 @@ def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]
     return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
 
 
-def planned_layout(engine: "PipelineEngine") -> Layout:
-    """Return which elements of the optimizer state each member owns under the present plan."""
-    return engine.plan.shard_layout(
-        engine.stage.layers.parameter_table.unit_sizes(), engine.member.config.parallelism.zero_layout
-    )
+def planned_layout(config: Config, stage: Stage, plan: Plan) -> Layout:
+    """Return which elements of the optimizer state each member owns under a plan."""
+    return plan.shard_layout(stage.layers.parameter_table.unit_sizes(), config.parallelism.zero_layout)
 
 
-def make_empty_shards(engine: "PipelineEngine", number: int) -> LocalShards:
-    """Allocate this worker's shard and snapshots for the present plan, unfilled; `number` identifies the layout."""
-    rule = engine.optimizer_handle.rule
-    config = engine.member.config
-    plan = engine.plan
-    index = engine.member.index
-    layout = planned_layout(engine)
-    optimizer = make_shard(rule, layout.ranges(index), engine.stage.device)
+def make_empty_shards(member: Member, stage: Stage, rule: UpdateRule, plan: Plan, number: int) -> LocalShards:
+    """Allocate this worker's shard and snapshots for a plan, unfilled; `number` identifies the layout."""
+    config = member.config
+    index = member.index
+    layout = planned_layout(config, stage, plan)
+    optimizer = make_shard(rule, layout.ranges(index), stage.device)
 
     def make_snapshot(shard: int) -> ShardSnapshot:
         return ShardSnapshot(layout.ranges(shard), rule.schema.kinds, rule, optimizer.device)
@@ -246,7 +262,7 @@ def make_empty_shards(engine: "PipelineEngine", number: int) -> LocalShards:
         layout=layout,
         optimizer=optimizer,
         snapshots=Snapshots(
-            engine.member.world(),
+            member.world(),
             layout_epoch=number,
             holders=plan.holders(config.snapshot.copies),
             make_snapshot=make_snapshot,

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from support.simulation.requests import Sleep, Wait
@@ -260,8 +259,7 @@ class Arithmetic(Engine):
         number = max(view.epoch << GENERATION_BITS, newest + 1)
         has_passed = any(held.decided > member.step for held in state.kept_shards())
         self._reach_in_next_round(Window.ASKING)
-        engine: Any = SimpleNamespace(member=member, state=state, stage=None)
-        roll_forward(engine)
+        roll_forward(member, None, state)  # type: ignore[arg-type]
         self._reach(Window.ROLLED)
         report = Report(
             offers=[offer for held in state.kept_shards() for offer in held.offers()],
