@@ -12,8 +12,9 @@ interrupted step. Begin with `engine`, or with the file of a mechanism:
     RNG resharding           elaswave/state/rng_resharding
     dynamic communicator     elaswave/communicator/dynamic
 
-A step begins in `handles`, is computed in `execution`, and ends in `step`. A recovery goes through `online_planner`,
-`recovery_reports`, `restore`, `remaining_work` and `migration`. All these files use the following terms:
+A step can be read in three files: `elaswave/core/step` has the order of its phases, `step` the phases themselves, and
+`execution/executor` the passes. A recovery goes from `engine` through `online_planner`, `recovery_reports`, `origin`,
+`restore`, `remaining_work` and `migration`. All these files use the following terms:
 
 - A *member* is a worker of the present view, the agreed list of workers. It is known by its index in that list.
 - A *segment* is a run of consecutive layers that one worker computes for a micro-batch.

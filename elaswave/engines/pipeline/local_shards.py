@@ -86,8 +86,7 @@ class LocalShards:
     Attributes:
         index: the index of the worker's own shard.
         owners: the worker id of each shard's owner.
-        is_verified: every member has proved that its part of this layout has arrived; before that, recovery can't use
-            it.
+        is_verified: every member has proved that its part of this layout has arrived, so recoveries may use it.
         digests: for each recent version the digest of every shard, as its owner announced it.
         inexact: the snapshots, as (shard, holder), whose holders would compute other bits than their owners.
         update: the own shard's update, from the vote until it is applied.

@@ -95,8 +95,10 @@ class OriginChooser:
         When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises
         CorruptState if the state differs from its announced digest, and no single part is known to be wrong.
         """
+        # 1. Complete the interrupted step everywhere, or nowhere. Otherwise no version might have all its shards.
         known_damaged = roll_forward(self._member, self._stage, self._state)
         while True:
+            # 2. Every member gets the same offers, and so comes to the same decision without a leader.
             reports = self._reporter.gather(new_number, known_damaged)
             damaged = set[ShardOffer]()
             decision = choose(reports.offers)
@@ -104,11 +106,14 @@ class OriginChooser:
                 assert isinstance(decision, RestorePlan)
                 origin = replace(self._origin_in_members(decision, reports), is_intact=True)
                 return reports, origin, self._state.weight_digests
+            # 3. Find the parts of that state. Only a job that has not trained yet may begin anew without one.
             if isinstance(decision, LostState):
                 origin = self._origin_of_new_job(new_number, decision, reports)
             else:
                 align_buffers(self._stage.layers, self._member.world(), reports.buffer_reports)
                 origin = self._origin_in_members(decision, reports)
+            # 4. Digest them before anything is built from them. The digests of parts add up, so one sum tells the
+            #    state's, and what each unit of weights must have.
             served = _served_digests(self._stage, self._member.client.worker_id, origin)
             if isinstance(decision, RestorePlan) and self._member.config.snapshot.verify:
                 state_digests = {shard: digests.state for shard, digests in served.items()}
@@ -118,6 +123,7 @@ class OriginChooser:
             sums = torch.tensor([len(damaged), *_combined(self._stage, served.values())], dtype=torch.int64)
             self._member.world().all_reduce(sums)
             num_damaged, total, *weight_digests = sums.tolist()
+            # 5. Choose again without the damaged parts. Each round has fewer offers, so the rounds end.
             if num_damaged:
                 known_damaged |= damaged
                 continue

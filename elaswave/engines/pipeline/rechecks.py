@@ -127,13 +127,13 @@ class PipelineRechecks:
         if not self.is_on:
             return
         referee = self.referee
-        versions = [version for version, _ in self.rulings_reports]
+        versions, rulings = zip(*self.rulings_reports, strict=True)
         newest = max(versions)
         source = versions.index(newest)
         if newest == NEWCOMER:  # all workers are new: the training begins
             referee.begin_training(lambda: digest)
         else:
-            referee.adopt_rulings(self.rulings_reports[source][1])
+            referee.adopt_rulings(rulings[source])
         if min(versions) == NEWCOMER != newest:  # new workers join older ones
             world = self._member.world()
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)

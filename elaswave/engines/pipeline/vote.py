@@ -42,11 +42,9 @@ class Vote:
         correction: factor from a sum divided by the nominal number to a mean over all targets that count: exactly 1 if
             the numbers are equal, and 0 when no target counts.
         limbs: fixed-point sum of the squares of the whole gradient, as it was summed.
-        digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved
-            complete.
-        damaged_weights, damaged_snapshots: how many units of the weights used in the step, and how many copies of
-        shards,
-            are damaged on all members.
+        digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once that is verified.
+        damaged_weights: the number of damaged units among the weights that all members have used in the step.
+        damaged_snapshots: the number of damaged snapshots on all members.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
         expert_loads: tokens per expert, of all routers with a bias that is updated.
@@ -105,8 +103,7 @@ class Ballot:
     Attributes:
         losses, counts: the loss and the target count of each micro-batch whose last layer this worker has computed.
         gradient_spans: per micro-batch, the (start, stop) layer ranges whose gradients are in this worker's sums.
-        digests: the digest of this worker's shard as it arrived, by its index; signed or unsigned, only the 64 bits
-            matter.
+        digests: the digest of this worker's shard as it arrived, by its index; it may be signed or unsigned.
         with_gradient: the indices of the parameters for which this worker has summed a gradient, even one of zeros.
     """
 
