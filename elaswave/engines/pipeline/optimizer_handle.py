@@ -113,7 +113,7 @@ class OptimizerHandle:
             return False
         member = self._engine.member
         training = member.config.training.model_copy(update={"clip_norm": clip_norm})
-        member.config = member.config.model_copy(update={"training": training})
+        member.set_config(member.config.model_copy(update={"training": training}))
         return True
 
     def _options(
