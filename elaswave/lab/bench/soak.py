@@ -35,6 +35,7 @@ from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Phase, Recorder
+from elaswave.run.telling import FOLLOWED_VARIABLE
 
 NODES = 2
 WORKERS = 4
@@ -212,7 +213,7 @@ class SoakJob:
             launch_settings.ELASTICITY_VARIABLE: json.dumps(_ELASTICITY),
             launch_settings.SPARES_VARIABLE: "1",
             launch_settings.GRACE_VARIABLE: "0.05",
-            launch_settings.FOLLOWED_VARIABLE: "1",
+            FOLLOWED_VARIABLE: "1",
         }
         arguments = torchrun_arguments(WORKERS, *self._args, node_options=node_options)
         self._processes.start(name, "torch.distributed.run", arguments, environment)

@@ -35,8 +35,8 @@ from elaswave.lab.bench.harness.step_profiler import BACKWARD, FORWARD, OPTIMIZE
 from elaswave.lab.bench.workloads import fine_tuning
 from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.bench.workloads.workload import Workload
-from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.run.telling import FOLLOWED_VARIABLE
 from elaswave.script.replay.inspection import AROUND_NEXT
 from elaswave.state.numerics.threads import pin_threads
 
