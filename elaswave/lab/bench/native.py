@@ -122,16 +122,17 @@ PIPELINE_METHOD = (
     "Nothing has run on a GPU. Recorded, on tensors without memory: each stage of the first pipeline, with the Llama "
     "of transformers and all that ElasWave does in its main thread, down to its calls of NCCL. That includes the "
     "snapshots: their gradients' exchange, and their holders' optimizer steps with the trips through the device. The "
-    "figures are those of the busiest stage.",
+    "played step is one of those in which a thread scrubs them. The figures are those of the busiest stage.",
     "Modelled: the time of each kernel, copy and exchange, from its bytes and arithmetic; each kernel of Triton as one "
     "pass over its tensors; Python's time, from the number of its calls; numpy's, from the bytes that it gets; the "
     "other pipelines, which do the same at the same time. A message starts when both stages have come to it. PCIe "
     "serves whole copies, in the order in which they become ready.",
     "1F1B is a formula: the recorded kernels of the same layers with cuDNN's attention, gradients that are added in "
     "bfloat16, a fused AdamW, and a gather over NVLink. It pays nothing for its host, reduction or clipping. Fused "
-    "kernels, as Megatron has, would make it faster.",
+    "kernels, as Megatron has, would make it faster. So would sending an input's gradient before those of the weights "
+    "are computed, as ElasWave does, which offsets some of its cost.",
     "The whole price has torch's own deterministic attention. FlashAttention-3 counts only if the job activates it.",
-    "Left out: other threads, such as the one that scrubs snapshots; the bandwidth of the host's memory, and of PCIe "
+    "Left out: contention for Python's lock; the bandwidth of the host's memory, and of PCIe "
     "switches that GPUs share; the delay of the messages' headers; the processors that NCCL takes while it waits; "
     "padded or packed batches; loading data; checkpoints; stragglers. Don't trust differences below 2 %.",
 )

@@ -25,7 +25,6 @@ DEVICE = torch.device("meta")
 LARGE_BYTES = 1 << 22  # operations on larger tensors of the host are only recorded
 MAP_NORESERVE = 0x4000
 PLACEHOLDER = 2.0**-10  # every float that is read from the device; integers are 0
-PLACEHOLDERS = dict[torch.dtype, float]()  # exceptions, by dtype
 ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_strided"}
 WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "_wrap_tensor_autograd"}
 WRITE_ONLY = {"zero_", "fill_", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}
@@ -100,7 +99,7 @@ def _on_host(like: torch.Tensor) -> torch.Tensor:
 
 def _placeholder_value(tensor: torch.Tensor) -> float:
     """Return the value that stands in for any element read from the simulated device, which holds no data."""
-    return PLACEHOLDERS.get(tensor.dtype, PLACEHOLDER if tensor.is_floating_point() else 0)
+    return PLACEHOLDER if tensor.is_floating_point() else 0
 
 
 class KernelRecorder(TorchDispatchMode):

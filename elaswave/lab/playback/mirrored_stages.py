@@ -5,8 +5,10 @@ Beyond `mirrored_workers`, the neighbours' messages and the vote are made up, an
 
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial, partialmethod
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -14,23 +16,30 @@ from torch.nn import attention as attention_registry
 
 from elaswave.base import allocation
 from elaswave.communicator.spans import Messages
-from elaswave.config import Snapshot
 from elaswave.engines.pipeline import restore, vote
 from elaswave.engines.pipeline.execution import boundary, loss, messages
 from elaswave.engines.pipeline.execution.device_messages import DeviceMessages
 from elaswave.engines.pipeline.recovery_reports import RecoveryReports
 from elaswave.errors import BenchError
 from elaswave.lab.playback import kernels, mirrored_workers
-from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
+from elaswave.lab.playback.kernels import DEVICE, KernelRecorder, bytes_of
 from elaswave.lab.playback.llama import COMPUTED_IN
-from elaswave.lab.playback.recorded_device import TRACE, Nccl, replace
+from elaswave.lab.playback.recorded_device import TRACE, Event, Nccl, Stream, replace
 from elaswave.lab.playback.setup import SHAPES, Setup
 from elaswave.lab.playback.trace import Kind
 from elaswave.state.numerics import attention, digests
 from elaswave.state.numerics.norm import LIMBS
+from elaswave.state.zero.snapshots import ShardSnapshot
 
 LARGE_BYTES = 1 << 20  # lower than the recorder's own, as a shard goes to the host in blocks that would fill its memory
-activated_attention = list[str]()  # the implementations that the job has asked torch for
+
+
+@dataclass(slots=True)
+class Told:
+    """What a recorded stage has told others: its activations' header, and the FlashAttention that torch is to take."""
+
+    header: Sequence[int] = ()
+    attention: str = ""
 
 
 def _wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
@@ -48,7 +57,6 @@ def _replace_everywhere(function: Callable[..., Any], stand_in: Callable[..., An
 def treat_layers_as_on_gpu() -> None:
     """Patch torch for good, so that the layers of transformers launch on the recorded device what they do on a GPU."""
     on_host = torch.nn.functional.scaled_dot_product_attention
-    make_tensor = torch.tensor
 
     def attend(query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, **options: Any) -> torch.Tensor:
         if not query.is_meta:
@@ -59,26 +67,29 @@ def treat_layers_as_on_gpu() -> None:
 
     replace(torch.nn.functional, "scaled_dot_product_attention", attend)
     replace(torch, "is_autocast_enabled", lambda *_: False)  # it doesn't know the device
-    replace(torch, "tensor", lambda *values, pin_memory=False, **options: make_tensor(*values, **options))
-    # A flag that is read from the device is true: transformers asks whether a sample is a single document.
-    kernels.PLACEHOLDERS[torch.bool] = True
 
 
-def install(setup: Setup, recorder: KernelRecorder, rank: int) -> None:
-    """Patch the product for good, so that this process runs as one rank of the setup's first pipeline."""
+def install(setup: Setup, recorder: KernelRecorder, rank: int, header: Sequence[int]) -> Told:
+    """Patch the product for good, so that this process runs as one rank of the setup's first pipeline.
+
+    `header` is that of the previous stage's activations. The result is filled in while the job runs.
+    """
+    told = Told()
     mirrored_workers.install(setup, recorder, rank)
     replace(kernels, "LARGE_BYTES", LARGE_BYTES)
     _replace_everywhere(allocation.touch_pages, lambda _: None)  # the host's buffers must take no memory
     _replace_everywhere(vote.count_ballots, _complete_vote)
     _replace_everywhere(digests.weigh, _digest_on_host)
+    _wrap(ShardSnapshot, "begin_digest", _scrub_in_stream)
     _wrap(torch.Tensor, "numpy", _give_to_numpy)
     replace(RecoveryReports, "is_uncommitted_somewhere", lambda *_: False)
     replace(restore, "_inexact_placements", lambda *_: frozenset())  # all machines round alike
     replace(loss, "MEAN_CHECKS_MAX", 0)  # a real job checks one micro-batch
     replace(attention, "_all_installed_for", lambda _: ["FA3"])
-    replace(attention_registry, "activate_flash_attention_impl", activated_attention.append)
-    _make_up_headers(setup)
+    replace(attention_registry, "activate_flash_attention_impl", partial(setattr, told, "attention"))
+    _make_up_headers(setup, header, told)
     _record_messages()
+    return told
 
 
 def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) -> vote.Vote:
@@ -89,13 +100,30 @@ def _complete_vote(_total: torch.Tensor, size: vote.VoteSize, targets: float) ->
 
 
 def _digest_on_host(values: torch.Tensor, *_: object) -> int:
-    """Record a digest in the main thread, and return what a device's digests are read as.
-
-    Only scrubbing takes one in a healthy step. The played step is such a one, so it gets an average step's share.
-    """
+    """Record a digest for which the main thread waits, and return what a device's digests are read as."""
     if threading.current_thread() is threading.main_thread():
-        TRACE.block_host(Kind.HOST_DIGEST, Kind.HOST_DIGEST, values.nbytes / Snapshot().scrub_steps)
+        with Stream() as stream:
+            TRACE.launch(Kind.HOST_DIGEST, Kind.HOST_DIGEST, values.nbytes)
+        stream.synchronize()
     return 0
+
+
+def _scrub_in_stream(snapshot: ShardSnapshot, original: Callable[..., None], version: int, _thread: object) -> None:
+    """Record `begin_digest` with a stream for its thread: the digest follows the snapshot's step, and is awaited later.
+
+    A real host asks again and again whether that step has ended, and never waits for it here.
+    """
+    written: Any = snapshot.written
+
+    def submit(_digest: object, _ranges: object, tensors: Mapping[str, torch.Tensor]) -> SimpleNamespace:
+        with Stream() as stream:
+            stream.wait_event(written or Event())
+            TRACE.launch(Kind.HOST_DIGEST, Kind.HOST_DIGEST, bytes_of([*tensors.values()]))
+        return SimpleNamespace(cancel=lambda: False, result=lambda: stream.synchronize() or 0)
+
+    snapshot.written = None
+    original(snapshot, version, SimpleNamespace(submit=submit))
+    snapshot.written = written
 
 
 def _give_to_numpy(tensor: torch.Tensor, original: Callable[..., Any], **options: bool) -> Any:
@@ -104,20 +132,26 @@ def _give_to_numpy(tensor: torch.Tensor, original: Callable[..., Any], **options
     return original(tensor, **options)
 
 
-def _make_up_headers(setup: Setup) -> None:
-    """Patch the mirrored groups, so that each header from another stage announces hidden states, or their gradient."""
+def _make_up_headers(setup: Setup, received: Sequence[int], told: Told) -> None:
+    """Patch the groups, so that activations have the `received` header, and gradients that of hidden states."""
     shape = setup.batch_size, setup.sequence_length, SHAPES[setup.model].width
-    hidden = torch.empty(shape, dtype=COMPUTED_IN, device=DEVICE, requires_grad=True)
-    forward = messages.encode_header(boundary.to_parcel(boundary.Activations([hidden])))
+    hidden = torch.empty(shape, dtype=COMPUTED_IN, device=DEVICE)
     backward = messages.encode_header(boundary.gradients_to_parcel([hidden], [hidden]))
+    forward = torch.tensor(received)
     back_bit = messages.message_tag(0, 0, back=True) - messages.TAG_BASE
 
     def receive(group: Any, original: Callable[..., Any], tensor: torch.Tensor, src: int, tag: int = 0) -> Any:
-        if tag >= messages.TAG_BASE and len(tensor) == messages.HEADER_WORDS:
+        if tag >= messages.TAG_BASE:
             tensor.copy_(backward if tag & back_bit else forward)
         return original(group, tensor, src, tag)
 
+    def send(group: Any, original: Callable[..., Any], tensor: Any, dst: int, tag: int = 0, **options: bool) -> Any:
+        if tag >= messages.TAG_BASE and not told.header:  # a stage's first message has activations
+            told.header = tensor.tolist()
+        return original(group, tensor, dst, tag, **options)
+
     _wrap(mirrored_workers.MirroredGroup, "irecv", receive)
+    _wrap(mirrored_workers.MirroredGroup, "isend", send)
 
 
 def _record_messages() -> None:

@@ -162,6 +162,7 @@ EMPTY_RESULTS = {
     "add_fixed": _one_for_each(torch.float32),
     "add_stacks": _one_for_each(torch.float32),
     "weigh": _one_for_each(torch.int64),
+    "adamw": lambda *_: None,
     "square_lanes": _lanes_of_rows,
 }
 """By kernel, a quick function that gives results of the right shapes; the kernel's many plain operations would take
@@ -171,7 +172,8 @@ most of a recording."""
 def _as_one_kernel(recorder: KernelRecorder, name: str, torch_fallback: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the plain torch operations that stand in for a Triton kernel, so that they are recorded as one kernel.
 
-    Such a kernel passes once over all its tensors, whose addresses are copied to the device first.
+    Such a kernel passes once over all its tensors, whose addresses are copied to the device first. Those of a single
+    tensor are written by a kernel of their own, and those of AdamW are its arguments.
     """
 
     def launch(*arguments: Any) -> Any:
@@ -183,8 +185,12 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, torch_fallback: Callable
             TRACE.python_calls += len(arguments[0])
         else:
             TRACE.host_calls += len(arguments[0])
+        if len(arguments[0]) == 1:
+            TRACE.python_calls += CALLS_OF_TRITON
+            TRACE.launch(Kind.KERNEL, "table in Triton")
+        elif name != "adamw":
+            TRACE.launch(Kind.TO_DEVICE, Kind.TO_DEVICE)
         TRACE.python_calls += CALLS_OF_TRITON
-        TRACE.launch(Kind.TO_DEVICE, Kind.TO_DEVICE)
         TRACE.launch(Kind.KERNEL, f"{name} in Triton", num_bytes)
         return result
 

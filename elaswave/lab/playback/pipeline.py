@@ -17,6 +17,7 @@ from elaswave.handles import PipelineJob
 from elaswave.lab.playback import mirrored_stages
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.llama import COMPUTED_IN
+from elaswave.lab.playback.mirrored_stages import Told
 from elaswave.lab.playback.player import Played, duration_s, one_f_one_b_s, play, summary
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.recorded_device import TRACE
@@ -33,9 +34,12 @@ def record_and_play(pool: Pool, setup: Setup, conditions: Mapping[str, Speeds], 
     if contender == PLAIN:
         layers = pool.apply(_record_plain, [setup])
         return {condition: _play_plain(layers, setup, speeds) for condition, speeds in conditions.items()}
-    stages = pool.map(partial(_record_stage, setup, contender), range(setup.stages), chunksize=1)
-    traces, activated = zip(*stages, strict=True)
-    if not all(activated):  # then it has torch's own kernel in every condition
+    traces = list[list[Operation]]()
+    told = Told()
+    for rank in range(setup.stages):
+        operations, told = pool.apply(_record_stage, [setup, contender, rank, told.header])
+        traces.append(operations)
+    if not told.attention:  # then it has torch's own kernel in every condition
         conditions = {name: speeds.with_attention_of(conditions[TOTAL_OVERHEAD]) for name, speeds in conditions.items()}
     played = {speeds: play(traces, setup, speeds) for speeds in {*conditions.values()}}
     return {condition: played[speeds] for condition, speeds in conditions.items()}
@@ -75,8 +79,8 @@ class _Zeros:
         return "zeros"
 
 
-def _record_stage(setup: Setup, numerics: str, rank: int) -> tuple[list[Operation], bool]:
-    """Return the trace of one rank in the loop of `elaswave.train`, and whether it has activated FlashAttention."""
+def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int]) -> tuple[list[Operation], Told]:
+    """Return the trace of one rank in the loop of `elaswave.train`, whose activations arrive with this `header`."""
     replicas = setup.batches_at_once
     settings = {
         "training.numerics": numerics,
@@ -85,7 +89,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int) -> tuple[list[Operatio
         "training.train_batch_size": replicas * setup.batches * setup.batch_size,
         "parallelism.stages": setup.stages,
         "snapshot.copies": setup.copies,
-        "snapshot.scrub_steps": STEPS - 1,  # so the played step has it
+        "snapshot.scrub_steps": STEPS - 1,  # the played step is one of those that scrub
         "elasticity.collectives": "nccl",
         "elasticity.recheck": 0,  # on GPUs, only a worker's first step has one
         "run.progress": "false",
@@ -93,7 +97,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int) -> tuple[list[Operatio
     config = elaswave.load_config(None, [f"--{key}={value}" for key, value in settings.items()])
     mirrored_stages.treat_layers_as_on_gpu()
     with KernelRecorder(TRACE) as recorder:
-        mirrored_stages.install(setup, recorder, rank)
+        told = mirrored_stages.install(setup, recorder, rank, header)
         job = PipelineJob(joining.join(config)).__enter__()
         model = job.pipeline(CausalLM(_llama_config(setup, SHAPES[setup.model].layers)), _Zeros(setup.sequence_length))
         optimizer = job.shard(build.optimizer_maker(config.optimizer), model, schedule=build.schedule_of(config))
@@ -112,7 +116,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int) -> tuple[list[Operatio
                 model.forward_backward(engine.open_step.micro_batches)
                 optimizer.step()
         sys.setprofile(None)
-    return TRACE.operations, bool(mirrored_stages.activated_attention)
+    return TRACE.operations, told
 
 
 # -- the plain pipeline ----------------------------------------------------------------------------------------

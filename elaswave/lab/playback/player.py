@@ -31,6 +31,7 @@ RESOURCES = {
     Kind.MESSAGE: LINKS,
     Kind.TO_HOST: BUS_TO_HOST,
     Kind.TO_DEVICE: BUS_TO_DEVICE,
+    Kind.HOST_DIGEST: "background thread",
     Kind.STEP: "nothing",
 }
 FAIR_SHARE = 0.5  # of the links, which an exchange over the network takes at most from one within the host

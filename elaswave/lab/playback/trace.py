@@ -22,15 +22,15 @@ class Kind(StrEnum):
     MESSAGE = "message"  # to or from another stage, whose trace has the other end
     TO_HOST = "copy to the host"
     TO_DEVICE = "copy to the device"
+    HOST_DIGEST = "digest on the host"  # in a thread, which a stream stands for
     STEP = "step"  # marks the beginning of one
     WAIT = "host wait"  # for the device
     AGREEMENT = "agreement"  # a round of messages between all hosts
     HOST_COPY = "copy between hosts"  # or within one, or from a device to memory that isn't pinned
-    HOST_DIGEST = "digest on the host"
     NUMPY = "numpy"  # works on `num_bytes`
 
 
-ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY, Kind.HOST_DIGEST, Kind.NUMPY)
+ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY, Kind.NUMPY)
 
 
 class Recorded(Exception):

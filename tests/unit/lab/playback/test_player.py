@@ -230,14 +230,15 @@ def test_stages_that_wait_for_each_other_are_not_given_a_time():
         played_stages(lambda trace: trace.launch(Kind.MESSAGE, "send", 1, ranks=[1]), lambda trace: None)
 
 
-@pytest.mark.parametrize(("kind", "speed"), [(Kind.NUMPY, "numpy_speed"), (Kind.HOST_DIGEST, "host_digests")])
-def test_the_work_of_the_main_thread_delays_what_it_launches_next(kind, speed):
+@pytest.mark.parametrize(("digests_speed", "expected_s"), [(6.0, 3 + 2), (1.0, 3 + 6)])
+def test_numpy_delays_what_the_host_launches_next_and_a_thread_only_who_waits_for_it(digests_speed, expected_s):
     def working(trace: Trace) -> None:
-        trace.block_host(kind, kind, 6)
-        trace.launch(Kind.KERNEL, "compute", 1)
-        trace.wait("result")
+        trace.block_host(Kind.NUMPY, "norm", 6)
+        digested = beside(trace, Kind.HOST_DIGEST, 6)
+        trace.launch(Kind.KERNEL, "compute", 2)
+        trace.wait("vote", digested, trace.frontier(COMPUTE))
 
-    assert played(working, **{speed: 2.0}).step_s == pytest.approx(4 + WAKE_S)
+    assert played(working, numpy_speed=2.0, host_digests=digests_speed).step_s == pytest.approx(expected_s + WAKE_S)
 
 
 @pytest.mark.parametrize(("blocks", "waited_s"), [([8], 8), ([2] * 4, 2)])
