@@ -443,7 +443,7 @@ def segments_of(
     position_of = {member: position for position, member in enumerate(members)}
     ticks_below = prefix_sums(ticks)
     times_by_segment: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
-    member: list[int] = []
+    positions: list[int] = []
     times: list[tuple[int, int, int]] = []
     is_first: list[bool] = []
     for task in tasks:
@@ -453,14 +453,14 @@ def segments_of(
             if (segment_times := times_by_segment.get(key)) is None:
                 forward, inputs, weights = pass_costs(segment.start, segment.stop, missing, ticks_below)
                 segment_times = times_by_segment[key] = (int(forward), int(inputs), int(weights))
-            member.append(position_of[segment.member])
+            positions.append(position_of[segment.member])
             times.append(segment_times)
             is_first.append(not index)
     if virtual_stages == 1:
-        in_order = range(len(member))
-        return Segments(member=member, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
-    forward, backward, warmup_segments = _interleaved_order(tasks, stages, position_of)
-    return Segments(member=member, times=times, is_first=is_first, forward=forward, backward=backward), warmup_segments
+        in_order = range(len(times))
+        return Segments(member=positions, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
+    forward, backward, warmup = _interleaved_order(tasks, stages, position_of)
+    return Segments(member=positions, times=times, is_first=is_first, forward=forward, backward=backward), warmup
 
 
 def _interleaved_order(
