@@ -16,6 +16,8 @@ after the eighth, or after a graph break. So here every shape has its own code, 
 """
 
 import importlib.util
+import os
+import shutil
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -29,6 +31,7 @@ from elaswave.base.patches import Patch
 from elaswave.core.liveness import SHAPES_MAX
 from elaswave.engines.pipeline.execution.modules import tensors_in
 from elaswave.engines.pipeline.models.cutting import ModuleLayer
+from elaswave.engines.pipeline.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
 
 COMPILED_LAYERS = Patch(
@@ -44,15 +47,17 @@ COMPILED_LAYERS = Patch(
 
 SETTING = "training.compile"
 BACKEND: Any = "inductor"
-NEEDS = "install a C++ compiler and Python's headers (on Debian: g++ and python3-dev), and for GPUs Triton"
+NEEDS = "install a C++ compiler and Python's headers (on Debian: g++ and python3-dev)"
 
 
 def check_compiler(device: torch.device) -> None:
     """Raise ConfigError unless torch can compile for the device, which is not touched, as a standby has none yet."""
     COMPILED_LAYERS.check()
     if device.type != "cpu":
-        if importlib.util.find_spec("triton") is None:
-            raise ConfigError(SETTING, True, "torch needs Triton to compile for a GPU; install it, or leave this out")
+        has_compiler = "CC" in os.environ or any(map(shutil.which, ("gcc", "clang")))  # where Triton looks
+        if importlib.util.find_spec("triton") is None or not has_compiler:
+            why = "torch needs Triton and a C compiler to compile for a GPU; install both, or leave this out"
+            raise ConfigError(SETTING, True, why)
         return
     try:
         is_compiled = torch.compile(_probe, backend=BACKEND)(torch.zeros(2, device=device)).all()
@@ -86,9 +91,13 @@ class LayerCompiler:
     def compile(self, name: str, layer: nn.Module) -> bool:
         """Let a layer's `forward` compile at its first call; return false for a layer that stays as it is."""
         block = layer.own_block if isinstance(layer, ModuleLayer) else layer
-        if block is not None:
-            block.forward = partial(self._forward, name, block.forward, set())
-        return block is not None
+        if block is None:
+            return False
+        for part in block.modules():
+            if isinstance(part, KeyedDropout):
+                part.is_compiled = True
+        block.forward = partial(self._forward, name, block.forward, set())
+        return True
 
     def _forward(self, name: str, forward: Callable[..., Any], shapes: set[object], /, *args: Any, **named: Any) -> Any:
         """Call the `forward` of the layer `name` compiled; `shapes` has those of its inputs in training so far."""

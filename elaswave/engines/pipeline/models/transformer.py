@@ -31,7 +31,13 @@ class StreamUser(nn.Module):
 
 
 class KeyedDropout(StreamUser, nn.Dropout):
-    """Zero activations with probability `rate`, and scale the others by 1 / (1 - rate)."""
+    """Zero activations with probability `rate`, and scale the others by 1 / (1 - rate).
+
+    Attributes:
+        is_compiled: it is torch's dropout, which the compiler fuses; its masks depend on micro-batch and layer.
+    """
+
+    is_compiled = False
 
     def __init__(self, rate: float, layer: int, site: int) -> None:
         """Create a dropout whose masks don't depend on the worker; `layer` and `site` select its random stream."""
@@ -50,7 +56,7 @@ class KeyedDropout(StreamUser, nn.Dropout):
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # type: ignore[override]  # (batch, ...)
         if self.p == 0.0 or not self.training or self.streams is None:
             return x
-        if torch.compiler.is_compiling():  # the compiler fuses torch's dropout, whose generator is seeded for the layer
+        if self.is_compiled:
             return functional.dropout(x, self.p)
         keep = 1.0 - self.p
         mask = self.streams.mask(self.layer, self.site, tuple(x.shape), keep)

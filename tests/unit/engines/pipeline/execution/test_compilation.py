@@ -146,6 +146,13 @@ def test_a_compiler_that_fails_is_told_before_the_training(monkeypatch):
         )
 
 
+def test_a_gpu_without_a_compiler_is_told_before_the_training(monkeypatch):
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(ConfigError, match="needs Triton and a C compiler"):
+        compilation.check_compiler(torch.device("cuda", 0))
+
+
 def test_a_pass_that_compiles_late_gets_the_longest_timeout(monkeypatch):
     class Longer(torch.utils.data.Dataset):
         def __len__(self):
