@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from support.unkillable import held
 
 from elaswave.base import linux
 from elaswave.launch import bootstrap
@@ -63,6 +64,17 @@ def dies(pid: int) -> bool:
         return bool(select.select([fd], [], [], TIMEOUT_S)[0])
     finally:
         os.close(fd)
+
+
+@pytest.mark.slow
+def test_a_child_that_cannot_be_killed_is_named_and_replaced_only_when_it_has_gone(tmp_path: Path):
+    with supervised(tmp_path, WAIT) as process:
+        pid = int(line(process)[0])
+        with held(pid):
+            os.kill(pid, signal.SIGKILL)
+            assert f"process {pid} can't be killed" in process.stderr.readline()
+            assert not select.select([process.stdout], [], [], 0)[0]
+        assert line(process)[1] == "1"
 
 
 def test_a_killed_child_is_replaced_as_a_new_worker(tmp_path: Path):

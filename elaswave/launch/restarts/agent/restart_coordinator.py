@@ -234,7 +234,8 @@ class RestartCoordinator:
 
         The agent calls this periodically, after it has polled the processes.
         """
-        if self._restart_message and all(map(_runs_unchanged_script, self._ranks)):
+        have_begun = (rank.restart_at_s is None and _runs_unchanged_script(rank) for rank in self._ranks)
+        if self._restart_message and all(have_begun):
             agent_log.warning("%s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
             self._restart_message = ""
         if not self._may_fall_back and self._has_own_group:
@@ -622,9 +623,12 @@ class RestartCoordinator:
         self._steps.tell_stop(ScriptEnd.SIGNAL)
 
     def others_go_on(self, view: View) -> bool:
-        """Return whether the job continues after this node has left it."""
+        """Return whether the job continues after this node has left it.
+
+        It has no members for a moment while all others are started again, as to go back to a checkpoint.
+        """
         if not self.has_peers:
-            return bool(view.members)
+            return bool(view.members or self._ranks.service.coming_ranks)
         return any(node.phase is not RoundPhase.LEAVING for node in announcements_in(view).values())
 
 
