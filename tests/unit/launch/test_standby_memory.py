@@ -152,7 +152,7 @@ def test_with_a_rank_it_is_a_worker_like_the_others(is_seen_by_agent, node: Node
     assert score_of(standby) == 1000
     if is_seen_by_agent:
         node.ranks.service.spare_pid_for.return_value = standby.pid, standby.worker_id
-        assert node.spares.take_over(MagicMock())
+        assert node.spares.take_over(MagicMock(lingering=[]))
     else:
         node.ranks.service.has_local_rank.return_value = True
     node.free_gib = 0
