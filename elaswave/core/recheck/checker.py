@@ -132,7 +132,7 @@ class CorruptionResponse:
 
     Attributes:
         epoch: the number of the view in which the ruling was prepared.
-        docket: the state of the checks from then on.
+        check_state: the state of the checks from then on.
         speaker: the id of the worker that tells the user.
         message: the text about the finding; with `ends_job`, it is an error.
         search: the search for corrupted steps, if there may be any; `first_wrong`: the first such step that it has
@@ -141,7 +141,7 @@ class CorruptionResponse:
     """
 
     epoch: int
-    docket: CorruptionCheckState
+    check_state: CorruptionCheckState
     speaker: str
     finding: Finding | None = None
     suspect: WorkerProfile | None = None
@@ -164,7 +164,7 @@ class CorruptionChecker:
         self._member = member
         self.going_back = CorruptionRollback(member)
         # The state of the checks, the same on all members.
-        self.docket = CorruptionCheckState(expelled_in=self.going_back.expelled_in)
+        self.check_state = CorruptionCheckState(expelled_in=self.going_back.expelled_in)
         self._joined_after = 0  # the last step that was committed without this worker
         self._is_late = False  # the others have trained before this worker joined
 
@@ -180,7 +180,7 @@ class CorruptionChecker:
         """The fraction of batches that are computed twice to detect silent data corruption; 0 if the checks are off."""
         member = self._member
         is_on = are_checks_on(member, is_on_cpu=member.device == device.CPU)
-        return member.config.elasticity.recheck if is_on and not self.docket.is_stopped else 0.0
+        return member.config.elasticity.recheck if is_on and not self.check_state.is_stopped else 0.0
 
     @property
     def checks_newcomers(self) -> bool:
@@ -190,7 +190,7 @@ class CorruptionChecker:
         """
         member = self._member
         is_wanted = member.config.elasticity.recheck > 0 and (self.is_asked_for or member.is_exact)
-        return is_wanted and not self.docket.is_stopped
+        return is_wanted and not self.check_state.is_stopped
 
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
         """Return which batches are computed a second time in a step, to detect silent data corruption.
@@ -198,7 +198,7 @@ class CorruptionChecker:
         A single worker checks itself only on request, as its script may carry state from batch to batch.
         """
         share = self.share
-        is_forced = self.docket.forces(step) and self.checks_newcomers
+        is_forced = self.check_state.forces(step) and self.checks_newcomers
         is_alone = min(num_batches, num_workers) == 1
         if not (share or is_forced) or not num_batches or (is_alone and not self.is_asked_for):
             return schedule.NO_CHECKS
@@ -212,17 +212,17 @@ class CorruptionChecker:
         is_repeatable = self.share > 0 and self._member.step == 0 and self._member.checkpoints.origin is None
         self.going_back.note_start(digest_state() if digest_state and is_repeatable else None)
         forced_steps = [self._member.step + FIRST_CHECK_AFTER] if self.share else []
-        self.docket = replace(self.docket, forced_steps=forced_steps, newcomers={})
+        self.check_state = replace(self.check_state, forced_steps=forced_steps, newcomers={})
         self._note_own_start(is_late=False)
 
     def force_next_step(self) -> None:
         """Make the workers recheck batches in the next step, whatever the random schedule says."""
-        self.docket = self.docket.forcing(self._member.step + 1)
+        self.check_state = self.check_state.forcing(self._member.step + 1)
 
     def note_newcomers(self, worker_ids: Iterable[str], step: int) -> None:
         """Schedule that the gradients of these new workers are checked against those of older ones in `step`."""
-        waiting = {worker_id: due for worker_id, due in self.docket.newcomers.items() if due > self._member.step}
-        self.docket = replace(self.docket, newcomers=waiting | dict.fromkeys(worker_ids, step))
+        waiting = {worker_id: due for worker_id, due in self.check_state.newcomers.items() if due > self._member.step}
+        self.check_state = replace(self.check_state, newcomers=waiting | dict.fromkeys(worker_ids, step))
 
     def rulings_so_far(self) -> list[Any]:
         """Return the state of the checks and of a rollback, for other workers to pass to `adopt_rulings`.
@@ -230,17 +230,22 @@ class CorruptionChecker:
         A failure may have interrupted those workers before they could enforce the last ruling.
         """
         search = self.going_back.search
-        return [asdict(self.docket), search and asdict(search)]
+        return [asdict(self.check_state), search and asdict(search)]
 
     def adopt_rulings(self, rulings: Sequence[Any]) -> None:
         """Take over the state of the corruption checks and of a rollback from another worker's `rulings_so_far`."""
-        docket, search = rulings
-        self.docket = CorruptionCheckState(**docket)
+        check_state, search = rulings
+        self.check_state = CorruptionCheckState(**check_state)
         self.going_back.search = search and Search(**search)
 
     def state(self) -> list[Any]:
         """Return the state of the checks, for a new worker to pass to `join`."""
         return [self.rulings_so_far(), self.going_back.digests.as_json()]
+
+    @property
+    def docket(self) -> CorruptionCheckState:
+        """`check_state`, under the name by which the pipeline reads it."""
+        return self.check_state
 
     def join(self, state: Sequence[Any], *, is_late: bool) -> None:
         """Adopt the `state` of the corruption checks from another worker, once this worker has got the training state.
@@ -271,7 +276,7 @@ class CorruptionChecker:
         suspects = [workers.ids[index] for index in wrong_shares([summaries["parts"]], totals)]
         if not suspects:
             return None
-        verdict = judge_unproved(suspects, self.docket.strikes, len(workers.ids))
+        verdict = judge_unproved(suspects, self.check_state.strikes, len(workers.ids))
         return Finding(verdict=verdict, subject=Subject.SUMS, step=self._member.step + 1)
 
     # -- an inquiry --------------------------------------------------------------------------------------------
@@ -304,7 +309,7 @@ class CorruptionChecker:
             [replace(testimony, divergence=differences[testimony.worker_id].divergence) for testimony in team]
             for team in teams.values()
         ]
-        verdict = judge([*map(speaker_of, compared_teams)], self.docket.strikes)
+        verdict = judge([*map(speaker_of, compared_teams)], self.check_state.strikes)
         if verdict is None:
             return None
         candidates = [*(differences[suspect] for suspect in verdict.suspects), *differences.values()]
@@ -358,12 +363,14 @@ class CorruptionChecker:
     def set_inquiry(self, workers: Workers, batch: int | None) -> CorruptionResponse:
         """Return a ruling that makes all workers repeat the disputed `batch`; with None, it ends such an inquiry."""
         return CorruptionResponse(
-            epoch=self._member.entered_epoch, docket=replace(self.docket, inquiry=batch), speaker=workers.ids[0]
+            epoch=self._member.entered_epoch,
+            check_state=replace(self.check_state, inquiry=batch),
+            speaker=workers.ids[0],
         )
 
     def force_checks(self, workers: Workers, step: int) -> CorruptionResponse:
         """Return the decision to recompute `step` with checks: each worker also computes a batch of another one."""
-        return replace(self.set_inquiry(workers, None), docket=self.docket.forcing(step))
+        return replace(self.set_inquiry(workers, None), check_state=self.check_state.forcing(step))
 
     def rule_on(
         self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool
@@ -387,7 +394,7 @@ class CorruptionChecker:
         if cause is Cause.NEW_WORKER or not all(workers.gather("may go back", steps_repeat)):
             return replace(ruling, search=search)
         # A strike is an earlier step in which the suspect had a mismatch that didn't repeat.
-        first_strike = min(self.docket.strikes.get(finding.verdict.suspects[0], ()), default=finding.step)
+        first_strike = min(self.check_state.strikes.get(finding.verdict.suspects[0], ()), default=finding.step)
         distance = first_distance(chance_of_check, finding.step - first_strike)
         checkpoint = self._agree_on_checkpoint(workers, ruling.speaker, search, distance)
         return replace(ruling, search=search, checkpoint=checkpoint)
@@ -402,7 +409,7 @@ class CorruptionChecker:
         rows = workers.gather("has found a wrong result", asdict(self._own_profile()))
         others = {worker_id: WorkerProfile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
         suspects = [others.pop(worker_id) for worker_id in verdict.suspects]
-        expelled_in = self.docket.expelled_in
+        expelled_in = self.check_state.expelled_in
         is_second = verdict.cause is Cause.PROCESSOR and expelled_in > 0 and finding.step < expelled_in + FAULTS_APART
         if is_second:
             message = describe_second_fault(finding, suspects[0], expelled_in)
@@ -410,7 +417,7 @@ class CorruptionChecker:
             message = describe(finding, suspects, [*others.values()])
         return CorruptionResponse(
             epoch=self._member.entered_epoch,
-            docket=_docket_after(self.docket, finding),
+            check_state=_check_state_after(self.check_state, finding),
             speaker=next(iter(others), workers.ids[0]),
             finding=finding,
             suspect=suspects[0],
@@ -472,14 +479,16 @@ class CorruptionChecker:
         speaks = ruling.speaker == member.client.worker_id
         finding = ruling.finding
         leaving = finding.verdict.suspects if finding and finding.verdict.cause in LEAVING else ()
-        self.docket = ruling.docket
+        self.check_state = ruling.check_state
         if speaks:
             self._record(ruling)
         if ruling.ends_job:
             raise CorruptState(f"{ruling.message}. {member.checkpoints.advice()}")
         if ruling.search is not None and ruling.checkpoint:
             num_staying = len(workers.ids) - len(leaving)
-            self.going_back.ask(ruling.search, ruling.checkpoint, num_staying, ruling.docket.expelled_in, speaks=speaks)
+            self.going_back.ask(
+                ruling.search, ruling.checkpoint, num_staying, ruling.check_state.expelled_in, speaks=speaks
+            )
         elif ruling.search is not None:
             self.going_back.conclude(ruling.search, ruling.first_wrong, speaks=speaks)
         if leaving or ruling.checkpoint:
@@ -529,23 +538,27 @@ class CorruptionChecker:
         )
 
 
-def _docket_after(docket: CorruptionCheckState, finding: Finding) -> CorruptionCheckState:
-    """Return the state of the checks for silent data corruption (the docket), updated for a detected mismatch.
+def _check_state_after(check_state: CorruptionCheckState, finding: Finding) -> CorruptionCheckState:
+    """Return the state of the checks for silent data corruption, updated for a detected mismatch.
 
     A transient mismatch counts as a strike against its suspect. Suspects that leave lose their strikes, and any other
     cause stops the checks.
     """
     suspect = finding.verdict.suspects[0]
     strikes = {
-        worker_id: steps for worker_id, steps in docket.strikes.items() if worker_id not in finding.verdict.suspects
+        worker_id: steps
+        for worker_id, steps in check_state.strikes.items()
+        if worker_id not in finding.verdict.suspects
     }
-    docket = replace(docket, inquiry=None)
+    check_state = replace(check_state, inquiry=None)
     match finding.verdict.cause:
         case Cause.ONCE:
-            return replace(docket, strikes=strikes | {suspect: [*docket.strikes.get(suspect, ()), finding.step]})
+            return replace(
+                check_state, strikes=strikes | {suspect: [*check_state.strikes.get(suspect, ()), finding.step]}
+            )
         case Cause.PROCESSOR:
-            return replace(docket, strikes=strikes, expelled_in=finding.step)
+            return replace(check_state, strikes=strikes, expelled_in=finding.step)
         case Cause.NEW_WORKER:
-            return replace(docket, strikes=strikes)
+            return replace(check_state, strikes=strikes)
         case _:
-            return replace(docket, is_stopped=True)
+            return replace(check_state, is_stopped=True)

@@ -46,7 +46,7 @@ class StandbyCheck(EngineComponent):
         if not self._can_check_standby:
             return
         key = step.passes, len(loop.workers.ids), *loop.gradients.open().exponents
-        if not rechecks.referee.docket.newcomers_in(step.number):  # an unchecked worker's sums are no reference
+        if not rechecks.referee.check_state.newcomers_in(step.number):  # an unchecked worker's sums are no reference
             self._pass_key = key
         elif rechecks.checker is not None and rechecks.pending:
             recorded_digests = {*loop.workers.gather("looks for earlier sums", self._recorded_digests.get(key))} - {

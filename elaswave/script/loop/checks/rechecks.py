@@ -145,16 +145,16 @@ class Rechecks:
         full check, in which all workers recompute a batch.
         """
         loop = self._loop
-        docket = self.referee.docket
+        check_state = self.referee.check_state
         chance = chance_of_check(self.referee.share, num_batches, self._num_teams)
         has_whole_ranks = loop.ranks.are_real and loop.ranks.whole
-        if step in docket.forced_steps or is_drawn(loop.cursor.seed, step, chance) or has_whole_ranks:
+        if step in check_state.forced_steps or is_drawn(loop.cursor.seed, step, chance) or has_whole_ranks:
             return None
         if not (loop.engine.computes_alone or self.allows_single_checker()):
             return None
         ids = loop.workers.ids
         first = ids.index(loop.workers.own_id) - loop.assignment.turn
-        newcomers = docket.newcomers_in(step)
+        newcomers = check_state.newcomers_in(step)
         new_worker_indices = {
             (index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers
         }
@@ -178,7 +178,7 @@ class Rechecks:
         if loop.collectives.are_called and loop.script.is_batchwise:
             return False
         if loop.status.kind.is_of_framework:
-            is_wanted = self.referee.is_asked_for or self.referee.docket.newcomers_in(loop.member.step + 1)
+            is_wanted = self.referee.is_asked_for or self.referee.check_state.newcomers_in(loop.member.step + 1)
             return bool(is_wanted) or not (ranks.are_own and this_worker.is_unedited)
         return not ranks.are_own or (
             self.referee.is_asked_for and loop.member.has_committed_step and not ranks.why_unshrinkable
@@ -213,8 +213,8 @@ class Rechecks:
         """
         if is_first:
             self.num_compared = 0
-        if self.referee.docket.inquiry is not None:  # of a step that was abandoned
-            self.referee.docket = replace(self.referee.docket, inquiry=None)
+        if self.referee.check_state.inquiry is not None:  # of a step that was abandoned
+            self.referee.check_state = replace(self.referee.check_state, inquiry=None)
             self.is_hurried = False
         self.begin_anew(step, num_batches)
         if self.is_hurried:
@@ -231,7 +231,7 @@ class Rechecks:
         self._checks = self._checks_of(step, num_batches)
         self.checker = None
         self._by_sums = _CheckBySums.UNUSED
-        if (disputed := self.referee.docket.inquiry) is not None:
+        if (disputed := self.referee.check_state.inquiry) is not None:
             self._checks = NO_CHECKS
             self._log = OperationLog(self.place_in_script)
             # Twice to see whether this worker repeats its own bits, and once more with its operations logged.
@@ -270,22 +270,22 @@ class Rechecks:
         If the user has asked for these checks, they go on and report the mismatch.
         """
         if not self.referee.is_asked_for:
-            self.referee.docket = replace(self.referee.docket, is_stopped=True)
+            self.referee.check_state = replace(self.referee.check_state, is_stopped=True)
 
     def skip_drawn_checks(self, step: int) -> None:
         """Cancel this step's recomputations for corruption detection if they were only sampled at random.
 
         All workers compute the step again after a failure, and a check would delay it further.
         """
-        docket = self.referee.docket
-        if self._chance_of_check() < 1 and docket.inquiry is None and not docket.forces(step):
+        check_state = self.referee.check_state
+        if self._chance_of_check() < 1 and check_state.inquiry is None and not check_state.forces(step):
             self._checks = NO_CHECKS
             self.pending = []
 
     @property
     def is_checked(self) -> bool:
         """Whether any batch of the present pass is computed again, for a check or to settle a disagreement."""
-        return bool(self._checks.batches) or self.referee.docket.inquiry is not None
+        return bool(self._checks.batches) or self.referee.check_state.inquiry is not None
 
     @property
     def wants_audit(self) -> bool:
@@ -365,12 +365,12 @@ class Rechecks:
         referee = self.referee
         if self._by_sums is _CheckBySums.UNCONFIRMED:
             return referee.force_checks(loop.workers, self._step)
-        if referee.docket.inquiry is None and (referee.docket.is_stopped or not any(reports)):
+        if referee.check_state.inquiry is None and (referee.check_state.is_stopped or not any(reports)):
             return None
         partners = loop.assignment.partners
         results = _results_of_teams(reports, partners)
         own_team = loop.workers.group.rank // partners
-        if (number := referee.docket.inquiry) is not None:
+        if (number := referee.check_state.inquiry) is not None:
             evidence = None if self.pending else self._evidence(results[own_team][str(number)], own_team)
             finding = referee.hold_inquiry(
                 loop.workers, number, evidence, may_have_other_causes=loop.is_main or partners > 1
@@ -440,7 +440,7 @@ class Rechecks:
         The verifying worker may have failed.
         """
         loop = self._loop
-        newcomers = self.referee.docket.newcomers_in(self._step)
+        newcomers = self.referee.check_state.newcomers_in(self._step)
         results = [report.get("results", {}) for report in reports]
         missed = [loop.workers.ids[index] for index in unchecked(results) if loop.workers.ids[index] in newcomers]
         if missed:
