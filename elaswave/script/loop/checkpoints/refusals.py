@@ -216,7 +216,7 @@ class LateRefusal:
         """Write the last checkpoint of this job, also if it writes no others. No older one is removed for it."""
         self._is_done = True
         checkpoints = self._loop.member.checkpoints
-        checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # no pruning of older ones
+        checkpoints.set_format(checkpoints.format._replace(prune=lambda *_: None))  # no pruning of older ones
         self._loop.checkpointing.last_step.save()
 
     def _save_checkpoint(self, caveat: str) -> None:
