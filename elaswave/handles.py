@@ -188,9 +188,7 @@ class PipelineJob(Handle, PipelineCalls):
         """Leave the job at the end of the `with` block, and put torch's own `init_process_group` back."""
         restore_group()
         member = self.member
-        if leave := getattr(member.engine, "leave", None):  # the pipeline's engine has it under this name
-            leave(member, error)
-        elif type(member.engine) is Engine:  # the script has trained nothing
+        if type(member.engine) is Engine:  # the script has trained nothing
             if is_failure(error):
                 member.fail(error)
             member.close()

@@ -126,7 +126,7 @@ class CollectiveBackend:
         self._recorder = recorder
         self.used = Collectives.LINKS
         self._is_all_to_all: Callable[[Group], bool] = lambda _: False
-        self.partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
+        self._partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._unformed: list[Group] = []  # groups whose process groups have not begun to form
         self.faults = NcclFaults(run_folder)
@@ -275,7 +275,7 @@ class CollectiveBackend:
             partners_in: returns the ranks of a group with which this member will exchange messages.
             is_all_to_all: returns whether each member of a group will send to every other one.
         """
-        self.partners_in = partners_in
+        self._partners_in = partners_in
         self._is_all_to_all = is_all_to_all
 
     def note_commit(self) -> None:
@@ -570,7 +570,7 @@ class CollectiveBackend:
         tcp = self._communicator.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         group = self._unformed.pop(0)
-        peers = self._is_all_to_all(group), self.partners_in(group)
+        peers = self._is_all_to_all(group), self._partners_in(group)
         self._groups[group.members] = TorchGroup(group, self._kind, device, host, *peers)
 
     def _fail(self, everyone: Group, why: str) -> None:
