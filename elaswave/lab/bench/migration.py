@@ -350,7 +350,7 @@ def _run_worker(process: ForkedRank, arguments: argparse.Namespace, width: int, 
         for name in random.Random(repetition).sample(CONTENDERS, len(CONTENDERS)):
             process.barrier()
             if name in moves:
-                training.job.member.config = configs[name]
+                training.job.member.set_config(configs[name])
                 moves[name] += training.move_and_move_back()
     # The job isn't closed: the node would then kill this worker before it has returned its measurements.
     return {"moves": moves, "digests": training.digests}
