@@ -119,17 +119,23 @@ def test_an_agreement_is_measured_on_real_links(capsys: pytest.CaptureFixture[st
 
 
 def test_a_pipeline_pays_for_its_holders_steps_on_the_bus_and_on_the_network(capsys: pytest.CaptureFixture[str]):
-    """Each stage has a replica, and so a holder, on another host. All but the bus is as good as free."""
+    """Each stage has a replica, and so a holder, on another host."""
     pytest.importorskip("transformers")
     job = "--model tiny --stages 2 --workers 4 --per-node 2 --batches 3 --batch-size 1 --sequence-length 64"
-    result = bench(capsys, f"{job} --recompute none --copies 1 --pcie 1M --numerics exact")
+    slow = "--pcie 1M --network 1M --deterministic-flops 100K"  # all else is as good as free
+    result = bench(capsys, f"{job} {slow} --recompute none --copies 1 --numerics exact")
     plain, exact = (figures(result, f"tiny on 2x2: {name}") for name in ("1F1B", "exact"))
     weights = 3 * (3 * 256 * 256 + 3 * 256 * 512 + 2 * 256) + 768 * 256  # of a stage
     shard = weights / 2
     state, gradient = 12 * shard, 4 * shard
     assert exact["to_device_ms"] == pytest.approx((state + gradient) / 1e3, rel=0.02), "a snapshot and its update"
     assert exact["to_host_ms"] >= (state + gradient) / 1e3
-    assert exact["step_ms"] > exact["to_host_ms"] > 100 * plain["step_ms"], "the step waits for the bus"
+    ratios = figures(result, "tiny on 2x2, times 1F1B: exact", "ratios_by_condition")
+    with_flash_ms = ratios["FlashAttention-3"] * plain["step_ms"]
+    assert exact["step_ms"] > 2 * with_flash_ms, "the job has activated that kernel"
+    assert with_flash_ms > exact["to_host_ms"], "the step waits for the bus"
+    with_fast_bus_ms = ratios["FlashAttention-3 and PCIe 4"] * plain["step_ms"]
+    assert with_fast_bus_ms == pytest.approx((8 * shard + gradient + 2 * shard) / 1e3, rel=0.03), "and for the network"
     messages = 3 * 2 * (2 * 64 * 256)
     assert exact["exchanged_gb"] * 1e9 == pytest.approx(8 * weights + 2 * weights + gradient + messages, rel=0.01)
     assert exact["python_calls"] > exact["launches"] > plain["launches"]
