@@ -130,7 +130,7 @@ PIPELINE_METHOD = (
     "1F1B is a formula: the recorded kernels of the same layers with cuDNN's attention, gradients that are added in "
     "bfloat16, a fused AdamW, and a gather over NVLink. It pays nothing for its host, reduction or clipping. Fused "
     "kernels, as Megatron has, would make it faster. So would sending an input's gradient before those of the weights "
-    "are computed, as ElasWave does, which offsets some of its cost.",
+    "are computed, as ElasWave does, which offsets some of its cost. Its counts are of its passes alone.",
     "The whole price has torch's own deterministic attention. FlashAttention-3 counts only if the job activates it.",
     "Left out: contention for Python's lock; the bandwidth of the host's memory, and of PCIe "
     "switches that GPUs share; the delay of the messages' headers; the processors that NCCL takes while it waits; "
