@@ -109,6 +109,7 @@ def _record_stage(setup: Setup, numerics: str, rank: int, header: Sequence[int])
             if attempt.step > STEPS:
                 break
             if attempt.step == STEPS:
+                _ = engine.open_step.local_schedule.transfers  # a job orders them once for a plan, not in each step
                 count_calls(TRACE)
             else:
                 engine.set_tasks(engine.plan.tasks[:replicas])
