@@ -15,6 +15,7 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 from elaswave.base import outages
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import started_ticks
@@ -227,7 +228,7 @@ class Agents:
         self._notice = notices.Notice()
         notices.outlast_terminal()
         self._kill_deadline: Deadline | None = None
-        self._processes: dict[ProcessWatch, subprocess.Popen[bytes]] = {}
+        self._processes: dict[ProcessWatch, ChildProcess] = {}
 
     @property
     def is_stopping(self) -> bool:
@@ -239,7 +240,7 @@ class Agents:
         process = None if self._server is None else self._server.fork(words, self._environment, STDOUT, STDERR)
         if process is None:
             process = subprocess.Popen(agent_command(self._job, index), env=self._environment, start_new_session=True)
-        self._processes[ProcessWatch(process.pid, started_ticks(process.pid))] = process
+        self._processes[ProcessWatch(process.pid, started_ticks(process.pid))] = ChildProcess(process)
         return process
 
     def wait(self, tick: Callable[[], object], tick_s: float) -> int:
@@ -256,8 +257,9 @@ class Agents:
                 until_kill_s = tick_s if self._kill_deadline is None else self._kill_deadline.left_s()
                 if wakeup_fd in dict(poller.poll(1000 * min(tick_s, until_kill_s + 0.01))):
                     os.read(wakeup_fd, 64)
-                for watch in [watch for watch in self._processes if watch.has_ended()]:
-                    status = self._processes.pop(watch).wait()
+                ended = [watch for watch, agent in self._processes.items() if watch.has_ended() or agent.has_ended()]
+                for watch in ended:
+                    status = self._processes.pop(watch).kill()  # which reaps it
                     watch.close()
                 if self._kill_deadline is not None and self._kill_deadline.passed():
                     self._send_signal(signal.SIGKILL)
@@ -269,8 +271,8 @@ class Agents:
     def kill(self) -> None:
         """SIGKILL all remaining agents; the kernel kills their workers with them."""
         self._send_signal(signal.SIGKILL)
-        for watch, process in self._processes.items():
-            process.wait()
+        for watch, agent in self._processes.items():
+            agent.kill()
             watch.close()
         self._processes.clear()
         self._mailbox.close()
@@ -303,8 +305,8 @@ class Agents:
             self._send_signal(notices.forwarded_signal(number))
 
     def _send_signal(self, number: int) -> None:
-        for process in self._processes.values():
-            process.send_signal(number)
+        for watch in self._processes:
+            watch.send_signal(number)
 
 
 class RunObserver:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.log import log
 from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import describe_failure
@@ -82,7 +83,11 @@ def describe_gpus() -> dict[str, Any]:
 def _ask_nvidia_smi(*arguments: str) -> list[str]:
     """Return the lines that nvidia-smi prints; none if it is missing, fails or hangs."""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
-        command = ["nvidia-smi", *arguments]
-        done = subprocess.run(command, capture_output=True, errors="replace", check=True, timeout=QUERY_TIMEOUT_S)
-        return TERMINAL_STYLE.sub("", done.stdout).expandtabs().splitlines()
+        pipe = subprocess.PIPE  # not `subprocess.run`, which waits for good for a process in a hung driver
+        query = subprocess.Popen(["nvidia-smi", *arguments], stdout=pipe, stderr=subprocess.DEVNULL, errors="replace")
+        try:
+            output, _ = query.communicate(timeout=QUERY_TIMEOUT_S)
+        finally:
+            ChildProcess(query).kill()
+        return [] if query.returncode else TERMINAL_STYLE.sub("", output).expandtabs().splitlines()
     return []

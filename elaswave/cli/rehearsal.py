@@ -11,8 +11,10 @@ import sys
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 
+from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.plugins import import_named
+from elaswave.base.process_watch import wait_for_end
 from elaswave.config import Config
 from elaswave.config.loading import names_user_code, trained_sources
 from elaswave.config.training import Source
@@ -68,10 +70,11 @@ def _try_out_in_child(trial: Trial, config: Config, patience_s: float | None, sa
             say_why()
         with contextlib.suppress(EOFError):  # the process has died; the workers will report the error
             error = receiver.recv() if receiver.poll(patience_s) else None
-        process.join(EXIT_TIMEOUT_S)
+        wait_for_end(process.pid or 0, Deadline(EXIT_TIMEOUT_S))
     finally:
         process.kill()
-        process.join()
+        if wait_for_end(process.pid or 0, Deadline(EXIT_TIMEOUT_S)):  # `join` has no limit once the child's files close
+            process.join()
         receiver.close()
     if error is not None:
         raise error

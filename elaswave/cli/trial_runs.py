@@ -17,6 +17,7 @@ from pathlib import Path
 
 import torch
 
+from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
@@ -132,8 +133,7 @@ class Trial:
     def end_processes(self, launcher: subprocess.Popen[bytes]) -> None:
         """Kill the launcher and all processes that this trial has started, except the fork server."""
         _end_processes_with(f"{TRIAL_VARIABLE}={self.folder}", None if self.server is None else self.server.pid)
-        launcher.kill()
-        launcher.wait()
+        ChildProcess(launcher).kill()
 
     def under_torchrun(self, name: str = "torchrun") -> TrialRun:
         """Run the script under plain torchrun.
