@@ -118,7 +118,8 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         rows.append(("spot trace", trace_text(run.trace)))
     if mttrs_s:
         statistics = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
-        rows.append(("MTTR", f"{duration(median(mttrs_s))}{statistics}, from a failure to the end of its step"))
+        bound = "at least " if any(recovery.is_lower_bound for recovery in report.recoveries) else ""
+        rows.append(("MTTR", f"{bound}{duration(median(mttrs_s))}{statistics}, from a failure to the end of its step"))
     rows.extend(
         (
             "repaired",

@@ -88,6 +88,7 @@ class History:
     members: tuple[Membership, ...] = ()
     views: tuple[ViewChange, ...] = ()
     commits: tuple[Commit, ...] = ()  # without those that were repeated after going back
+    all_commits: tuple[Commit, ...] = ()  # with them: they have ended recoveries, too
     recovered: tuple[Recovered, ...] = ()
     replanned: tuple[Replanned, ...] = ()
     slow: tuple[Slow, ...] = ()
@@ -129,7 +130,7 @@ class History:
 
     @cached_property
     def commits_by_worker(self) -> Mapping[str, Sequence[Commit]]:
-        return grouped((commit.worker_id, commit) for commit in self.commits)
+        return grouped((commit.worker_id, commit) for commit in self.all_commits)
 
     @cached_property
     def recovered_epochs(self) -> Sequence[int]:
@@ -194,6 +195,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         members=_memberships(joins_and_leaves, views, parsed_by_class[Commit], parsed_by_class[Death], last_step),
         views=tuple(views),
         commits=_valid_commits(parsed_by_class[Commit], parsed_by_class[Wrong], parsed_by_class[WentBack]),
+        all_commits=tuple(parsed_by_class[Commit]),
         recovered=tuple(parsed_by_class[Recovered]),
         replanned=tuple(parsed_by_class[Replanned]),
         slow=tuple(parsed_by_class[Slow]),

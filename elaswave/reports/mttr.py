@@ -11,7 +11,7 @@ from elaswave.base.grouping import grouped
 from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
 from elaswave.reports.history import History, Membership, RecordedFault
-from elaswave.run.event_fields import Commit, Recovered, Span
+from elaswave.run.event_fields import Commit, Recovered, Span, ViewChange
 from elaswave.run.events import FOR_STRAGGLER, PHASES, Phase
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
@@ -55,15 +55,16 @@ class Repair:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredRecovery:
-    """One change of membership after a failure, seen from its slowest survivor."""
+    """The recovery from all failures between two committed steps, seen from its slowest survivor."""
 
-    epoch: int  # of the view that replaced the lost members
+    epoch: int  # of the view that replaced the last of the lost members
     step: int  # last committed step when it happened
     cause: str  # what happened, in words
     lost_ranks: tuple[int, ...]  # of the workers that died; the next one has their ids
     lost_workers: tuple[str, ...]
     fault_t: float | None  # wall seconds of the fault; None: unknown
-    # `fault`: written before it was injected, `death`: earliest evidence, `silence`: a bit early, `phase`: a bit late
+    # `fault`: written before it was injected, `death`: earliest evidence, `silence`: the last sign of life,
+    # `phase`: when the survivors noticed it
     fault_time_source: str
     committed_t: float | None
     slowest_rank: int | None  # the survivor whose next commit came last
@@ -75,7 +76,12 @@ class MeasuredRecovery:
     recomputed_share: float  # the same as a share of a step's work; the whole work of lost workers counts
     bytes_moved: int  # received by all workers
     plan: str  # the plan's reason
-    superseded_by: int | None  # epoch of a later recovery that began before this one led to a commit
+    superseded_by: None = None  # only a key of report.json: a failure before the next commit is part of this recovery
+
+    @property
+    def is_lower_bound(self) -> bool:
+        """Whether the MTTR lacks the time until the survivors noticed the failure, as nothing has dated that."""
+        return self.mttr_s is not None and self.fault_time_source == "phase"
 
     @property
     def usual_step_s(self) -> float | None:
@@ -200,33 +206,42 @@ def _healthy_step_s(history: History, commits: Sequence[Commit], before_t: float
 
 def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
     """Measure each recovery in which workers were lost, in order of views."""
-    events_by_epoch = {
-        epoch: recovery_events
-        for epoch, recovery_events in _entries_by_epoch(history.recovered).items()
-        if any(event.lost for event in recovery_events)
-    }
     phase_spans = grouped((span.worker_id, span) for span in history.spans if span.name in PHASES)
-    return tuple(
-        _measure_recovery(history, epoch, recovery_events, phase_spans)
-        for epoch, recovery_events in sorted(events_by_epoch.items())
-    )
+    return tuple(_measure_recovery(history, rounds, phase_spans) for rounds in _rounds_by_recovery(history.recovered))
 
 
-def _measure_recovery(
-    history: History, epoch: int, recovery_events: Sequence[Recovered], phase_spans: Phases
-) -> MeasuredRecovery:
-    """Measure the recovery into view `epoch`, from the fault to the next commit of its slowest survivor.
+def _rounds_by_recovery(recovered: Iterable[Recovered]) -> list[list[list[Recovered]]]:
+    """Group the events with which workers entered views after failures, by recovery and then by view.
 
-    `recovery_events` has the event with which each worker entered the view. Phases are by worker id.
+    Workers that one fault kills rarely die at the same instant, so the survivors may enter a view for each. Views are
+    of one recovery if a survivor has entered both after the same step.
     """
-    lost = _lost_workers(history, epoch)
+    result: list[list[list[Recovered]]] = []
+    entered_before = set[tuple[str, int]]()
+    for _, events in sorted(_entries_by_epoch(recovered).items()):
+        if any(event.lost for event in events):
+            entered = {(event.worker_id, event.step) for event in events}
+            if entered.isdisjoint(entered_before):
+                result.append([])
+            result[-1].append(events)
+            entered_before = entered
+    return result
+
+
+def _measure_recovery(history: History, rounds: Sequence[Sequence[Recovered]], phase_spans: Phases) -> MeasuredRecovery:
+    """Measure a recovery, from its first fault to the next commit of its slowest survivor.
+
+    `rounds` has, for each of its views, the event with which each worker entered that. Phases are by worker id.
+    """
+    recovery_events = [*chain.from_iterable(rounds)]
+    lost = [member for events in rounds for member in _lost_workers(history, events[0].epoch)]
     lost_ranks = tuple(
         sorted({rank for event in recovery_events for rank in event.lost} | {member.rank for member in lost})
     )
     failure_events = [event for event in recovery_events if event.lost]
     survivors = [event for event in failure_events if _was_member(history, event)] or failure_events
     phases = {event.worker_id: phase_spans.get(event.worker_id, ()) for event in recovery_events}
-    failures = _failures(history, lost_ranks, lost, until_t=min(event.t for event in survivors))
+    failures = _failures(history, lost_ranks, lost, until_t=min(event.t for event in rounds[-1] if event.lost))
     fault_t, source, _ = min(failures) if failures else _first_phase(survivors, phases)
     cause = ", ".join(sorted({failure.cause for failure in failures} - {""}))
     next_commit_t = {
@@ -247,11 +262,8 @@ def _measure_recovery(
     phases_s, redo_s = _split_into_phases(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
     mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
     step_s = _healthy_step_s(history, history.commits_by_worker.get(slowest.worker_id, ()), fault_t or slowest.t)
-    start = bisect_right(history.recovered, slowest.t, key=lambda event: event.t)
-    stop = bisect_left(history.recovered, end_t, key=lambda event: event.t)
-    later = [event.epoch for event in history.recovered[start:stop] if event.lost and event.epoch > epoch]
     return MeasuredRecovery(
-        epoch=epoch,
+        epoch=recovery_events[-1].epoch,
         step=min(event.step for event in survivors),
         cause=cause or next((event.cause for event in failure_events if event.cause), "lost"),
         lost_ranks=lost_ranks,
@@ -264,11 +276,10 @@ def _measure_recovery(
         redo_s=redo_s,
         mttr_s=mttr_s,
         stall_s=None if mttr_s is None or step_s is None else mttr_s - step_s,
-        recomputed=sum(event.recomputed for event in recovery_events),
+        recomputed=max(sum(event.recomputed for event in events) for events in rounds),
         recomputed_share=max(event.recomputed_share for event in recovery_events),
         bytes_moved=sum(event.bytes_moved for event in recovery_events),
-        plan=next((event.plan for event in failure_events if event.plan), ""),
-        superseded_by=min(later, default=None),
+        plan=next((event.plan for event in rounds[-1] if event.lost and event.plan), ""),
     )
 
 
@@ -303,11 +314,11 @@ def _failure_of(history: History, member: Membership, until_t: float) -> _Failur
     lost_t = min(until_t, member.left_t or until_t)
     if injected := _fatal_fault(history.faults, member.rank, member.pid, lost_t, until_t):
         return injected
-    if (silent_t := _silence_start_t(history, member.worker_id)) is not None:
-        return _Failure(silent_t, "silence", CUT_OFF)
+    with_node = _failure_of_node(history, member.worker_id)
     death = next((death for death in history.deaths if death.worker_id == member.worker_id), None)
-    if death is None or death.t > until_t:
-        return None
+    # A node that was cut off ends its workers long after the job has lost them.
+    if death is None or death.t > until_t or (with_node is not None and with_node.cause == CUT_OFF):
+        return with_node
     return _Failure(death.t - death.silent_s, "silence" if death.silent_s else "death", death.evidence)
 
 
@@ -335,22 +346,35 @@ def _fatal_fault(
     return _Failure(fatal.t, "fault", f"{fatal.what} in {fatal.phase}" if fatal.phase else fatal.what)
 
 
-def _silence_start_t(history: History, worker_id: str) -> float | None:
-    """Estimate when a worker's node fell silent; None if no view has left the worker out for that.
+def _failure_of_node(history: History, worker_id: str) -> _Failure | None:
+    """Date the failure of a worker's node by its last sign of life; None if no view has left the worker out for that.
 
-    Nothing records when a host lost its network or its power, so the estimate is the last commit or injected cut before
-    that view. If that is long ago, the script did something else meanwhile, such as an evaluation: then the longest
-    time that the control plane takes to notice counts.
+    Nothing records when a node was killed, or lost its network or its power. Its signs of life are its heartbeats,
+    which the coordinator has timed, and the steps that the survivors have committed with it. So the clock of the lost
+    host plays no part. An injected cut counts if it came later.
     """
     for before, view in pairwise(history.views):
-        if CUT_OFF in view.reason and worker_id in before.worker_ids() - view.worker_ids():
-            lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
-            index = bisect_left(history.commits, view.t, key=lambda commit: commit.t)
-            cuts = [fault for fault in history.faults if fault.what == "cut" and fault.t < view.t]
-            times = [event.t for event in (*history.commits[index - 1 : index], *cuts)]
-            is_minority = 2 * len(before.worker_ids() & view.worker_ids()) < len(before.members)
-            return max([view.t - (NOTICED_LEASES + MINORITY_LEASES * is_minority) * lease_s, *times])
+        is_cut_off = CUT_OFF in view.reason
+        if view.silent_s is not None and worker_id in view.silent_s:
+            silent_s = view.silent_s[worker_id]
+        elif view.silent_s is None and is_cut_off and worker_id in before.worker_ids() - view.worker_ids():
+            silent_s = _longest_silence_s(history, before, view)
+        else:
+            continue
+        index = bisect_left(history.commits, view.t, key=lambda commit: commit.t)
+        last_commits = history.commits[max(0, index - 2 * len(before.members)) : index]
+        survivors = view.worker_ids()
+        commit_times = [commit.t for commit in last_commits if commit.worker_id in survivors]
+        cut_times = [fault.t for fault in history.faults if fault.what == "cut" and fault.t < view.t]
+        return _Failure(max([view.t - silent_s, *commit_times, *cut_times]), "silence", CUT_OFF if is_cut_off else "")
     return None
+
+
+def _longest_silence_s(history: History, before: ViewChange, view: ViewChange) -> float:
+    """Return the longest time that the job takes to leave out a silent node, for the views of earlier releases."""
+    lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
+    is_minority = 2 * len(before.worker_ids() & view.worker_ids()) < len(before.members)
+    return (NOTICED_LEASES + MINORITY_LEASES * is_minority) * lease_s
 
 
 def _first_phase(survivors: Sequence[Recovered], phases: Phases) -> tuple[float | None, str, str]:

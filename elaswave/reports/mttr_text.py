@@ -23,8 +23,14 @@ def recovered_line(recovery: MeasuredRecovery) -> str:
 
 def _times(recovery: MeasuredRecovery) -> str:
     """Say how long the recovery took, and how long after the failure the interrupted step ended."""
-    ended = f"step {recovery.step + 1} ended {duration(recovery.mttr_s)} after the failure"
+    bound = "at least " if recovery.is_lower_bound else ""
+    ended = f"step {recovery.step + 1} ended {bound}{duration(recovery.mttr_s)} after the failure"
     return f"recovered in {duration(sum(recovery.phases_s.values()))}; {ended}"
+
+
+def total_text(recovery: MeasuredRecovery) -> str:
+    """Format the MTTR in milliseconds for a table, with `>` before a lower bound."""
+    return (">" if recovery.is_lower_bound else "") + milliseconds(recovery.mttr_s)
 
 
 def recovery_line(recovery: MeasuredRecovery) -> str:
@@ -48,7 +54,7 @@ def _table(recoveries: Sequence[MeasuredRecovery], width: int | None) -> str:
             percent(recovery.recomputed_share) if recovery.recomputed_share else "-",
             *(milliseconds(recovery.phases_s.get(str(phase))) for phase in Phase),
             milliseconds(recovery.redo_s),
-            milliseconds(recovery.mttr_s),
+            total_text(recovery),
         )
         for recovery in recoveries
     ]

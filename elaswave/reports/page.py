@@ -13,7 +13,7 @@ from elaswave.reports.history import config_toml, faults_toml
 from elaswave.reports.live_page import curve
 from elaswave.reports.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
 from elaswave.reports.mttr import MeasuredRecovery, Repair
-from elaswave.reports.mttr_text import PART_TITLES
+from elaswave.reports.mttr_text import PART_TITLES, total_text
 from elaswave.reports.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.reports.script_run import ScriptRun
 from elaswave.reports.state import RunStatus
@@ -214,11 +214,14 @@ def _recoveries(report: RunReport) -> Markup:
     cost_rows = []
     for recovery in report.recoveries[:ROWS_MAX]:
         phases = (recovery.phases_s.get(str(phase)) for phase in Phase)
-        spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.usual_step_s))
+        spent = (
+            *map(milliseconds, (*phases, recovery.redo_s)),
+            total_text(recovery),
+            milliseconds(recovery.usual_step_s),
+        )
         failure = numbered("rank", recovery.lost_ranks), str(recovery.step + 1)
         time_rows.append([*failure, *spent])
         plan = _OLD_CHOICE.sub("", recovery.plan)  # removes a misleading remark that earlier releases stored
-        plan += "" if recovery.superseded_by is None else " (overtaken by the next failure)"
         cost = _recomputed_text(recovery), size(recovery.bytes_moved)
         cost_rows.append([*failure, _failure_time(recovery), recovery.cause, *cost, plan])
     cost_header = ["failed", "step", "time, UTC", "why", "recomputed", "state moved", "plan"]

@@ -172,6 +172,8 @@ class ViewChange(Event):
     """How often the coordinator has changed."""
     follows: int
     """Number of the previous view, 0 for the first."""
+    silent_s: Mapping[str, float] | None = None
+    """For workers that were lost with their node, by worker id: the seconds since that node's last sign of life."""
 
     def worker_ids(self) -> frozenset[str]:
         return frozenset(worker_id for _, worker_id, _ in self.members)

@@ -151,7 +151,10 @@ class MixedFaults:
         if failures or ranks:
             self.lost_s += self.now - began_t
         self.commit()
-        self.failures += [TrueFailure(self.step, lost, cause, self.now - fault_t) for fault_t, lost, cause in failures]
+        if failures:  # those of one step are one interruption
+            times, lost, causes = zip(*failures, strict=True)
+            lost_ranks = tuple(sorted(rank for ranks in lost for rank in ranks))
+            self.failures.append(TrueFailure(self.step, lost_ranks, ", ".join(sorted({*causes})), self.now - times[0]))
 
     def training(self):
         return [worker for _, worker in sorted(self.members.items()) if worker.first_step <= self.step]

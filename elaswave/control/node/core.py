@@ -72,7 +72,8 @@ class NodeCore:
     error: ElasWaveError | None = None
     is_told_to_stop: bool = False  # by a node that stops the whole job
     _primary_address: msg.Address | None = None
-    _primary_heard_at: float = 0.0
+    _primary_heard_at: float = 0.0  # when the lease of the primary began, or of a candidate for it
+    _primary_alive_at: float | None = None  # the last sign of life of a primary that this node has followed
     _lacks_witness: bool | None = None  # None until that matters
     _next_heartbeat_at: float = 0.0
     _ticked_at: float = 0.0
@@ -201,9 +202,11 @@ class NodeCore:
             witness=self.witness,
             lineage=self.lineage,
             started=self.started,
+            predecessor_alive_at=self._primary_alive_at,
             view=self.view,
             roster=self.failover.roster,
         )
+        self._primary_alive_at = None
         for node_id in list(self.failover.gone):
             self._tell_coordinator(now, Coordinator.gone, node_id)
         self.workers.report_is_due = False  # the hello carries the report
@@ -279,6 +282,8 @@ class NodeCore:
             self._drop_primary_link(now)
         else:
             self._handle_from_primary(now, message)
+        if self._primary_address is not None:
+            self._primary_alive_at = now
         self.advance(now)
 
     def _probe_witness(self, lineage: str) -> None:

@@ -1,7 +1,7 @@
 """The actions that the primary's decisions return, for its node to carry out."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ParamSpec
 
 from elaswave.base.topology import View
@@ -26,10 +26,11 @@ class Drop:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The action of recording a published view. `follows` is the epoch of the previous one, 0 for the first."""
+    """The action of recording a published view. `follows` and `silent_s` are the fields of its event."""
 
     view: View
     follows: int
+    silent_s: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import InitVar, dataclass, field, replace
 from functools import partial
 
-from elaswave.base.topology import View
+from elaswave.base.topology import View, lost_between
 from elaswave.control.detector import AWAITED_S, WAITERS_MAX, Timeouts
 from elaswave.control.primary import membership, partitions
 from elaswave.control.primary.actions import Action, Drop, Published, Send, Warn
@@ -161,6 +161,7 @@ class Coordinator:
     view: InitVar[View | None]
     roster: InitVar[msg.Roster | None]
     started: str = ""  # UTC start time of the job, sent to every node
+    predecessor_alive_at: float | None = None  # see `NodeRegistry`
     replicated: ReplicatedState = field(init=False)  # the state that the next primary will take over
     waits_for: str = ""  # what the job lacks to begin; empty once it has begun
     _registry: NodeRegistry = field(init=False)
@@ -183,7 +184,9 @@ class Coordinator:
         self._admission = Admission(self.limits.min_nodes, self.limits.open_files)
         self._suspect_limit = RateLimit(1, self.timeouts.heartbeat_s / 4)
         self._next_decision_at = now
-        self._registry = NodeRegistry(primary_id=self.node_id, timeouts=self.timeouts)
+        self._registry = NodeRegistry(
+            primary_id=self.node_id, timeouts=self.timeouts, predecessor_alive_at=self.predecessor_alive_at
+        )
         self._timers = Timers(self.timeouts, lacks_workers_since=now)
         self._quarantine = Quarantine(young_s=self.timeouts.young_s)
         self._complaints = Complaints(primary_id=self.node_id, timeouts=self.timeouts)
@@ -481,7 +484,8 @@ class Coordinator:
         self._wait_graph.forget()
         self._failures.published(view)
         follows = 0 if previous is None else previous.epoch
-        actions.append(Published(view, follows))  # recorded before any node acts on it
+        silent_s = self._registry.silences_s(now, () if previous is None else lost_between(previous, view))
+        actions.append(Published(view, follows, silent_s))  # recorded before any node acts on it
         members = () if previous is None else previous.members
         evicted_nodes = {member.node_id for member in members if member.worker_id in state.evicted}
         actions += self._registry.distribute_roster(self._roster(), view, evicted_nodes)

@@ -15,7 +15,8 @@ from elaswave.control.protocol import messages as msg
 class KnownNode:
     entry: msg.NodeEntry
     report: msg.Report = field(default_factory=msg.Report)
-    heard_at: float = 0.0
+    heard_at: float = 0.0  # when its lease began
+    alive_at: float | None = None  # its last sign of life, which a suspension of the primary doesn't move
     disconnected_at: float | None = None
     reconnect_timeout_s: float = 0.0
     gone: bool = False
@@ -35,6 +36,7 @@ class NodeRegistry:
 
     primary_id: str  # node that the primary runs in; alive while connected
     timeouts: Timeouts
+    predecessor_alive_at: float | None = None  # after a failover: the last sign of life of the earlier primary
     nodes: dict[str, KnownNode] = field(default_factory=dict)  # by node id
     liveness_by_node: dict[str, NodeLiveness] = field(default_factory=dict)  # as of the last `update_liveness`
     resumed_at: float = float("-inf")  # when this process last resumed after it was suspended
@@ -45,7 +47,11 @@ class NodeRegistry:
         """Add a node that is not known yet as disconnected, and give it `takeover_s` to connect to this primary."""
         if entry.node_id not in self.nodes:
             self.nodes[entry.node_id] = KnownNode(
-                entry=entry, heard_at=now, disconnected_at=now, reconnect_timeout_s=self.timeouts.takeover_s
+                entry=entry,
+                heard_at=now,
+                alive_at=self.predecessor_alive_at,  # that one vouched for the nodes in its roster
+                disconnected_at=now,
+                reconnect_timeout_s=self.timeouts.takeover_s,
             )
 
     def await_member(self, now: float, member: ViewMember) -> None:
@@ -62,7 +68,9 @@ class NodeRegistry:
         index = previous.entry.index if previous else self._free_index(hello.node.index)
         entry = replace(hello.node, address=(listener_host or host, port), index=index)
         epoch = hello.view.epoch if hello.view else msg.NO_EPOCH
-        self.nodes[entry.node_id] = KnownNode(entry, hello.report, heard_at=now, sent_epoch=epoch, seen_epoch=epoch)
+        self.nodes[entry.node_id] = KnownNode(
+            entry, hello.report, heard_at=now, alive_at=now, sent_epoch=epoch, seen_epoch=epoch
+        )
         return entry
 
     def _free_index(self, preferred_index: int) -> int:
@@ -74,7 +82,7 @@ class NodeRegistry:
         node = self.nodes.get(node_id)
         if node is None or not node.connected:
             return None
-        node.heard_at = now
+        node.heard_at = node.alive_at = now
         return node
 
     def disconnected(self, now: float, node_id: str) -> None:
@@ -128,6 +136,15 @@ class NodeRegistry:
             reconnect_timeout_s=node.reconnect_timeout_s,
             silence_s=now - node.heard_at,
         )
+
+    def silences_s(self, now: float, members: Iterable[ViewMember]) -> dict[str, float]:
+        """Return the seconds since the last sign of life of each member's node, if that is dead or unreachable."""
+        return {
+            member.worker_id: now - alive_at
+            for member in members
+            if self.liveness_by_node.get(member.node_id) in (NodeLiveness.GONE, NodeLiveness.UNKNOWN)
+            and (alive_at := self.nodes[member.node_id].alive_at) is not None
+        }
 
     def heard_since(self, node: KnownNode, time: float) -> bool:
         """Return whether a node was surely alive after `time`.

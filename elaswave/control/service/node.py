@@ -256,7 +256,7 @@ class NodeService:
                 tell_warning(self.recorder, message)
             case RecordEvent(kind, fields):
                 self.recorder.emit(kind, **fields, **({"node_id": self.node_id} if kind is Spare else {}))
-            case Published(view, follows):
+            case Published(view, follows, silent_s):
                 members = [(member.rank, member.worker_id, member.pid) for member in view.members]
                 self.recorder.emit(
                     ViewChange,
@@ -267,6 +267,7 @@ class NodeService:
                     members=members,
                     reason=view.reason,
                     paused=view.paused,
+                    silent_s=silent_s or None,
                 )
 
     @property

@@ -9,6 +9,7 @@ from elaswave.base.topology import LEASES_FOLDER
 from elaswave.control.detector import Timeouts
 from elaswave.control.node.core import RIVAL_GRACE_S, ClosePeer, ToPeer
 from elaswave.control.node.failover import Dial
+from elaswave.control.primary import coordinator
 from elaswave.control.primary.actions import Published, Send
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import (
@@ -265,6 +266,27 @@ def test_a_standby_takes_over_when_the_primary_is_killed():
     assert world.view(third).ranks() == (2, 3, 4, 5)
     assert world.view(third).term == 1
     assert not world.ended
+
+
+@pytest.mark.parametrize("victim", [0, 2], ids=["the primary", "another"])
+@pytest.mark.parametrize("fate", ["ends on the same host", "ends", "is cut off"])
+def test_a_view_tells_how_long_a_lost_node_has_been_silent(victim, fate, monkeypatch):
+    published = []
+    monkeypatch.setattr(coordinator, "Published", lambda *fields: published.append(Published(*fields)) or published[-1])
+    world, nodes = formed(nodes=3, hosts=list("aaa" if "same host" in fate else "abc"))
+    world.run(5.03)
+    lost = nodes[victim]
+    lost_workers = {member.worker_id for member in world.view(lost).members if member.node_id == lost}
+    if fate == "is cut off":
+        world.partition([lost], [node for node in nodes if node != lost])
+    else:
+        world.kill_node(lost)
+    taken_s = world.run_until(lambda: world.view(nodes[1]).epoch > 1)
+    (silent_s,) = (action.silent_s for action in published if action.view == world.view(nodes[1]))
+    assert silent_s.keys() == lost_workers
+    assert all(
+        taken_s - 0.02 <= seconds <= taken_s + 1.25 * world.timeouts.heartbeat_s for seconds in silent_s.values()
+    )
 
 
 def test_a_primary_that_signs_off_is_replaced_at_once():

@@ -1,11 +1,13 @@
 """MTTR is a sum of spans, from the fault to the slowest survivor's next committed step."""
 
 import pytest
-from support.events import DETECT_GAP_S, NO_PIDS, PHASES_S, START_T, STEP_S, Kill, MadeUpRun
+from support.events import DETECT_GAP_S, NO_PIDS, PHASES_S, START_T, STEP_S, Kill, MadeUpRun, worker_id
 
+from elaswave.base.formatting import duration, milliseconds
 from elaswave.control.detector import Timeouts
 from elaswave.reports.history import build_history
 from elaswave.reports.mttr import planned_changes, recoveries
+from elaswave.reports.mttr_text import recovered_line, recovery_table
 
 
 def only(run, **kwargs):
@@ -46,6 +48,24 @@ def test_without_any_sign_the_survivors_first_phase_counts():
     one = only(MadeUpRun(kills=[Kill(rank=2, step=8, fault_event=False, death_event=False)]))
     assert one.fault_time_source == "phase"
     assert one.phases_s["detect"] == pytest.approx(PHASES_S["detect"], abs=1e-6)
+    assert f"ended at least {duration(one.mttr_s)} after the failure" in recovered_line(one)
+    assert recovery_table([one]).endswith(f" >{milliseconds(one.mttr_s)}")
+
+
+@pytest.mark.parametrize("ahead_s", [-0.5, 0.0, 0.04])
+@pytest.mark.parametrize(("silent_s", "early_s"), [(0.025, 0.005), (0.2, 0.027)], ids=["heartbeat", "commit"])
+def test_a_killed_node_has_failed_at_its_last_sign_of_life_whatever_its_clock_says(silent_s, early_s, ahead_s):
+    true = only(MadeUpRun(kills=[Kill(rank=2, step=8)]))
+    run = MadeUpRun(kills=[Kill(rank=2, step=8, fault_event=False, death_event=False)])
+    for event in run.events:
+        if event.get("worker_id") == worker_id(2):
+            event.update({key: event[key] + ahead_s for key in ("t", "t0", "t1") if key in event})
+        if event["kind"] == "view" and event["epoch"] == true.epoch:
+            event["silent_s"] = {worker_id(2): silent_s}
+    one = only(run)
+    assert one.fault_time_source == "silence"
+    assert one.mttr_s == pytest.approx(true.mttr_s + early_s, abs=1e-6)
+    assert "at least" not in recovered_line(one)
 
 
 @pytest.mark.parametrize(
@@ -122,13 +142,27 @@ def test_a_recovery_that_never_led_to_a_commit_has_no_mttr():
     assert one.phases_s["restore"] > 0
 
 
-def test_a_survivor_that_dies_in_the_recovery_is_not_waited_for():
-    run = MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=3, step=8)])
-    first, second = recoveries(build_history(run.events))
-    assert (first.epoch, first.superseded_by) == (2, 3)
-    assert (second.lost_ranks, second.superseded_by) == ((3,), None)
-    assert first.committed_t == second.committed_t
-    assert first.mttr_s == pytest.approx(sum(first.phases_s.values()) + first.redo_s)
+@pytest.mark.parametrize("is_injected", [True, False])
+def test_failures_before_the_next_commit_are_one_recovery_from_the_first_on(is_injected):
+    run = MadeUpRun(kills=[Kill(rank=rank, step=8, fault_event=is_injected) for rank in (2, 3)])
+    one = only(run)
+    assert (one.epoch, one.step, one.lost_ranks, one.slowest_rank) == (3, 7, (2, 3), 1)
+    assert one.fault_t == min(event["t"] for event in run.events if event["kind"] in ("fault", "death"))
+    assert one.committed_t == max(e["t"] for e in run.events if e["kind"] == "step_committed" and e["step"] == 8)
+    assert one.mttr_s == pytest.approx(sum(one.phases_s.values()) + one.redo_s)
+    assert one.bytes_moved == 5000
+
+
+def test_failures_in_successive_steps_are_two_recoveries():
+    run = MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=3, step=9)])
+    assert [one.lost_ranks for one in recoveries(build_history(run.events))] == [(2,), (3,)]
+
+
+def test_a_recovery_keeps_its_time_if_the_job_later_goes_back_behind_it():
+    run = MadeUpRun(kills=[Kill(rank=2, step=8)])
+    before = only(run)
+    run.emit("went_back", 0, t=run.now + 1, step=20, to=5, epoch=run.epoch, message="", has_lost_state=True)
+    assert only(run).mttr_s == before.mttr_s
 
 
 def test_losses_of_a_view_that_led_nowhere_are_told_by_the_next():
