@@ -25,7 +25,7 @@ from elaswave.launch.worker import successor
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
-from elaswave.script.variables.library_objects import has_variables_of_script
+from elaswave.script.variables.library_objects import attributes_set_by_libraries, has_variables_of_script
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng_resharding, state_copies, states
@@ -221,8 +221,8 @@ class Changes:
         paths = list[str]()
         for change in map(Change._make, _changes_of(present, present.changed())):
             value = present.by_path[change.path]
-            is_harmless = _is_bookkeeping_of_library(change, value) or _is_local_of_framework(value)
-            if not (change.is_sent or is_harmless or isinstance(value.thing, IOBase) or within([change.path], paths)):
+            is_lacking = not (change.is_sent or _is_harmless(change, value) or isinstance(value.thing, IOBase))
+            if is_lacking and not within([change.path], paths):
                 paths.append(change.path)
         return paths
 
@@ -346,8 +346,7 @@ class Changes:
                 replaced.add(change.path)
             else:
                 unassigned_paths.append(change.path)
-                is_harmless = _is_bookkeeping_of_library(change, value) or _is_local_of_framework(value)
-                if self._setting is ScriptState.NAME or not is_harmless:
+                if self._setting is ScriptState.NAME or not _is_harmless(change, value):
                     warned_of.append(change.path)
         if recorder is None:
             return
@@ -390,13 +389,25 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
     holder = value.holder.thing
     module = str((holder if type(holder) is FunctionType else type(holder)).__module__)
     is_of_library = module not in ("builtins", "types") and not objects.is_of_script(module)
-    return is_of_library and not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
+    return is_of_library and not _is_computed(change, value)
 
 
-def _is_local_of_framework(value: Value) -> bool:
-    """Return whether a value is a variable of a framework's running function, such as an error that it is handling."""
+def _is_computed(change: Change, value: Value) -> bool:
+    return issubclass(type(value.thing), COMPUTED) or isinstance(change.value, COMPUTED)
+
+
+def _is_harmless(change: Change, value: Value) -> bool:
+    """Return whether a value that isn't sent needs no warning, as it is a library's affair.
+
+    That is its bookkeeping, also in an object of the script's subclass, and the variables of a framework's running
+    function, such as an error that it is handling.
+    """
     holder = value.holder and value.holder.thing
-    return type(holder) is FrameType and not has_variables_of_script(holder)
+    if type(holder) is FrameType:
+        return not has_variables_of_script(holder)
+    return _is_bookkeeping_of_library(change, value) or (
+        not (change.is_entry or _is_computed(change, value)) and value.name in attributes_set_by_libraries(type(holder))
+    )
 
 
 def _is_longer(value: Value, length: int) -> bool:

@@ -169,6 +169,21 @@ def test_what_is_not_sent_is_named(capsys):
     assert "keeps its own best, count," in capsys.readouterr().err
 
 
+def test_what_a_library_keeps_in_an_object_of_a_subclass_is_not_named(capsys):
+    class Encoder(json.JSONEncoder):
+        def __init__(self):
+            super().__init__()
+            self.best = None
+
+    def compute(script):
+        script.encoder.indent, script.encoder.best = Record(nn.ReLU()), Record(nn.ReLU())
+
+    events = []
+    after_replay(lambda: SimpleNamespace(encoder=Encoder()), compute, events=events)
+    assert [event["different"] for event in events] == [["encoder.indent", "encoder.best"]]
+    assert "keeps its own encoder.best, which differ" in capsys.readouterr().err
+
+
 def test_a_list_that_skipped_steps_have_left_shorter_keeps_its_new_entries():
     survivor, newcomer = (SimpleNamespace(loaders=[SimpleNamespace(epoch=0)]) for _ in range(2))
     changes = Changes(ScriptState.SHARE)
