@@ -32,8 +32,8 @@ from elaswave.run.run_folder import describe_trainings, find_run
 EPILOG = """\
 It writes report.html, report.json and trace.json into the run's folder.
 
-Exit status: 0 the run is live, finished or was stopped by a signal, 1 it has
-failed or was lost, 2 there is no such run."""
+Exit status: 0 the verdict is good (so far, if the run is live), 1 it is not,
+as for a run that has failed or differs from --reference, 2 there is no such run."""
 
 REMARKS_MAX = 5  # the page has all
 NAME_WIDTH = 14  # width of the names in the list of facts
@@ -54,7 +54,7 @@ def run(argv: Sequence[str]) -> int:
         sys.stdout.writelines(json_parts(report))
     else:
         show(report, folder)
-    return int(report.status.is_bad or bool(report.unmet_faults))
+    return 1 if report.failures else 0
 
 
 def show(report: RunReport, folder: Path) -> None:

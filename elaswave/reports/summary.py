@@ -283,9 +283,12 @@ class RunReport:
             failures.append(f"ranks disagree about step {step_ledger.disagreements[0]}")
         if (doubtful_from := self.history.run.doubtful_from) is not None:
             failures.append(f"possibly corrupted from step {doubtful_from}")
-        if self.comparison is not None and self.comparison.verdict is not Verdict.EQUAL:
-            failures.append(f"not equal to the reference: {self.comparison.reason}")
-        for recovery in self.recoveries:
+        if (comparison := self.comparison) is not None:
+            may_become_equal = self.status.is_ongoing and not comparison.differences  # only steps are missing yet
+            if comparison.verdict is not Verdict.EQUAL and not may_become_equal:
+                failures.append(f"not equal to the reference: {comparison.reason}")
+        # Any other job has gone on from a checkpoint, needed no further step, or is still computing that.
+        for recovery in self.recoveries[-1:] if self.status.is_bad else ():
             if recovery.mttr_s is None:
                 ranks = ", ".join(map(str, recovery.lost_ranks))
                 failures.append(f"the job did not recover from the failure of rank {ranks} in step {recovery.step + 1}")

@@ -29,7 +29,7 @@ class Torchrun:
     def start(self, command: list[str], environment: dict[str, str]) -> Any:
         self.commands.append(command)
         folder = Path(environment[RUN_FOLDER_VARIABLE])
-        return SimpleNamespace(pid=NO_PIDS, wait=lambda: self.run(folder), send_signal=lambda number: None)
+        return SimpleNamespace(pid=NO_PIDS, returncode=self.run(folder))
 
 
 @pytest.fixture(autouse=True)
