@@ -17,6 +17,7 @@ from types import ModuleType
 
 from elaswave.base import linux
 from elaswave.base.plugins import LAB, lab_table
+from elaswave.base.processes import end_as_first_process
 from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, ElasWaveError
 
@@ -67,6 +68,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit status: 0 done, 1 failed, 2 wrong use, 130 interrupted."""
     if argv is None:
         _ensure_utf8()
+        end_as_first_process()
     try:
         status = _dispatch(list(sys.argv[1:] if argv is None else argv))
         sys.stdout.flush()
