@@ -119,7 +119,7 @@ class Evidence(StrEnum):
     HANGUP = "its connection broke"
     LAUNCHER = "its launcher saw it end"
     STOPPED = "it is stopped (state T)"
-    LEASE = "its lease ran out"
+    LEASE = "its heartbeats stopped"
     NEVER_JOINED = "its script did not reach the training within elasticity.start_timeout_s"
     HUNG = "it hangs: it is alive but makes no progress, and others wait for it"
 

@@ -63,7 +63,7 @@ def _status_items(run: LiveRun, over: bool) -> list[str]:
     """Return the short facts for the line below the progress bar; no counts of workers if the run is `over`."""
     items = [] if over else [f"workers {run.num_training}"]
     if not over and run.script is None:
-        items.append(f"spares waiting {run.num_spares}")
+        items.append(f"standbys waiting {run.num_spares}")
     if run.step_s is not None:
         items.append(f"a step takes {duration(run.step_s)}")
     if run.goodput is not None:

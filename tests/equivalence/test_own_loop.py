@@ -210,7 +210,7 @@ def test_workers_that_all_pause_for_longer_than_their_lease_are_left_running(job
         job.torchrun(workers, str(nodes), options=["--rdzv-conf=suspicion_s=1,heartbeat_s=0.1"], command=["train.py"])
     assert [job.ended(agent) for agent in job.agents] == [0] * nodes, job.story()
     assert not job.history().deaths
-    assert "the state might be lost with it: its lease ran out at train.py:13" in job.output(job.agents[0])
+    assert "the state might be lost with it: its heartbeats stopped at train.py:13" in job.output(job.agents[0])
 
 
 def test_a_weight_that_a_script_changes_on_one_worker_only_is_named(job: TrainJob):

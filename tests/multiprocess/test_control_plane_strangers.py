@@ -105,7 +105,7 @@ def test_nobody_at_the_seeds_ends_the_search():
     with socket.socket() as silent, Cluster(timeouts) as cluster:
         silent.bind(("127.0.0.1", 0))  # the port is taken, and refuses every connection
         service = cluster.node(workers=1, seeds=[silent.getsockname()])
-        with pytest.raises(LaunchError, match="no primary answered"):
+        with pytest.raises(LaunchError, match="no coordinator answered"):
             wait_formed(service)
 
 

@@ -487,7 +487,7 @@ class NodeCore:
                 now, claim
             ):
                 where = f"{claim.address[0]}:{claim.address[1]}"
-                reason = f"another job of this name already runs, with its primary at {where}"
+                reason = f"another job of this name already runs, with its coordinator at {where}"
                 self._tell_coordinator(now, Coordinator.end_job, f"{reason}; stop it, or use another --rdzv-id")
         elif (claim.epoch, claim.node_id) > (own_claim.epoch, own_claim.node_id):  # it has a later view of this job
             self.coordinator = None

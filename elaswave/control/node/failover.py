@@ -225,7 +225,7 @@ class Failover:
         if self._roster_entries():
             # Many silent nodes make a round long. Whoever has answered in the first one may be the primary by now.
             is_late = now - self._searching_since >= failover_s and self._rounds > 1
-            return Fenced(f"no primary answered within {failover_s:g} s{self._problem_list}") if is_late else None
+            return Fenced(f"no coordinator answered within {failover_s:g} s{self._problem_list}") if is_late else None
         if self.former_peers and now - self._job_may_run_at >= failover_s:
             return LaunchError(
                 "the job has ended while this node was cut off: its hosts can be reached again, and none runs it. "
@@ -244,7 +244,7 @@ class Failover:
     def _problem(self) -> str:
         if self.former_peers:
             return "this node is still cut off from its job"
-        return f"no primary answered at {', '.join(f'{host}:{port}' for host, port in self.seeds)}"
+        return f"no coordinator answered at {', '.join(f'{host}:{port}' for host, port in self.seeds)}"
 
     @property
     def _problem_list(self) -> str:

@@ -274,14 +274,14 @@ class NodeService:
     def node_index(self) -> int:
         """The index of this node in the job. Waits until the primary has assigned it, and raises if it never will."""
         timeout_s = self.timeouts.wait_for_workers_s + INDEX_MARGIN_S
-        self.wait(lambda: self._index is not None, Deadline(timeout_s), "find the primary")
+        self.wait(lambda: self._index is not None, Deadline(timeout_s), "find the coordinator")
         assert self._index is not None
         return self._index
 
     def wait_admitted(self, deadline: Deadline) -> bool:
         """Wait until a primary has admitted this node; return False at the deadline, and raise if none ever will."""
         with contextlib.suppress(DeadlineExceeded):
-            self.wait(lambda: self._index is not None, deadline, "find the primary")
+            self.wait(lambda: self._index is not None, deadline, "find the coordinator")
         return self._index is not None
 
     @property

@@ -261,9 +261,9 @@ def test_each_kind_of_search_gives_up_after_its_own_time():
     newcomer = Failover(now=100.0, node_id="x", own_address=C, seeds=(B,), seed_index=None, timeouts=TIMEOUTS)
     returning = replace(newcomer, former_peers=(B,))
     for failover, limit_s, words in (
-        (member, failover_s, "no primary answered within 4.5 s"),
+        (member, failover_s, "no coordinator answered within 4.5 s"),
         (returning, failover_s, "the job has ended"),
-        (newcomer, TIMEOUTS.wait_for_workers_s, "no primary answered at h:2 after 30 s"),
+        (newcomer, TIMEOUTS.wait_for_workers_s, "no coordinator answered at h:2 after 30 s"),
     ):
         assert run(failover, 100.0 + limit_s - 0.25, {B: "alive"})[-1] == Dial(B)
         assert words in str(run(failover, 100.0 + limit_s, {B: "alive"})[-1])

@@ -615,7 +615,7 @@ def test_a_job_gives_way_to_another_of_its_name_that_has_come_further():
         claim = Claim(node_id=node_id, address=("10.0.0.9", 29400), lineage="another", epoch=epoch)
         world.cores[name].on_peer_message(world.now, 99, "10.0.0.9", claim)
         world.run(0.1)
-    assert "another job of this name already runs, with its primary at 10.0.0.9:29400" in str(world.ended[name])
+    assert "another job of this name already runs, with its coordinator at 10.0.0.9:29400" in str(world.ended[name])
 
 
 @pytest.mark.parametrize("has_lease", [False, True])

@@ -274,7 +274,7 @@ def test_a_search_that_finds_nobody_ends_the_node():
     node = dialling()
     node.runs(TIMEOUTS.wait_for_workers_s)
     node.gets(NodeCore.dial_failed, ConnectionRefusedError("refused"))
-    assert "no primary answered at a:7000" in str(node.core.error)
+    assert "no coordinator answered at a:7000" in str(node.core.error)
 
 
 def test_a_node_of_a_finished_job_looks_for_no_primary(node):

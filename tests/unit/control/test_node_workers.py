@@ -566,7 +566,7 @@ def test_a_detector_that_only_warns_does_so_once_for_each_hang_and_kills_no_proc
     hang, deadlock, silence = (warning.message for warning in actions_of(node, Warn))
     assert "is left running: it hangs at train.py:41" in hang
     assert "deadlock for 9 s at train.py:41 in load: they wait" in deadlock
-    assert "its lease ran out at silent.py:41" in silence
+    assert "its heartbeats stopped at silent.py:41" in silence
     assert len({saved.path for saved in actions_of(node, SaveStacks)}) == 3
     assert not actions_of(node, Kill)
     node.workers.evict(node.now, "a", "nobody reaches it")

@@ -106,7 +106,7 @@ def test_top_and_the_metrics_tell_the_truth_after_every_step(seed):
         if step.step % 5 == seed % 5 and step.step < job.num_steps:  # drawing takes long
             top = Terminal(file=io.StringIO(), width=200)
             top.print(screen(run, "mixed", step.t, 40))
-            assert f"workers {len(step.workers)}   spares waiting {step.spares} " in top.file.getvalue()
+            assert f"workers {len(step.workers)}   standbys waiting {step.spares} " in top.file.getvalue()
             slowest = f"recoveries {len(mttrs_s)}, slowest {duration(max(run.mttrs_s, default=None))}"
             assert (slowest in top.file.getvalue()) == bool(mttrs_s)
 
