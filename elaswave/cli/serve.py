@@ -4,7 +4,6 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from elaswave.base.processes import end_as_first_process
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.reports.live_server import LiveServer, RunPages
@@ -15,7 +14,6 @@ TRY_AGAIN_S = 2.0
 
 
 def run(argv: Sequence[str]) -> int:
-    end_as_first_process()
     parser = Parser("serve", "Show a job as a web page, with metrics for Prometheus, until Ctrl-C.")
     parser.add_argument("run", nargs="?", default="latest", help="run folder, or its name in runs/ (default: latest)")
     parser.add_argument("--listen", default=DEFAULT_LISTEN, metavar="HOST:PORT", help=f"default {DEFAULT_LISTEN}")
