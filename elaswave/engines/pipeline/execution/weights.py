@@ -18,7 +18,7 @@ from elaswave.base.device_copies import Wait
 from elaswave.base.grouping import grouped
 from elaswave.engines.pipeline.execution.module_copies import ALIGNMENT, with_same_hooks
 from elaswave.engines.pipeline.execution.parameter_table import BucketKey, Buckets
-from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.digests import Digests, Piece
 from elaswave.state.zero.schema import MASTER
 
 Parts = Iterable[tuple[tuple[int, int], torch.Tensor]]  # global ranges of elements, and their values
@@ -171,13 +171,17 @@ class Weights:
         """Start to checksum each layer and tied weight (unit) that is at step `version`, and return these units."""
         bounds = self.buckets.parameter_table.unit_bounds
         units = [unit for unit, unit_version in self.versions.items() if unit_version == version]
+        on_device = dict[Piece, torch.Tensor]()  # for a single launch
         for unit in units:
+            # They are digested as the master weights that they are made from.
             parts = self.device_parts(unit, version)
             if parts is None:
                 self.await_arrival()
-                parts = ((bounds[unit], self._units[unit]),)
-            for bound, part in parts:
-                digests.add(unit, (bound,), {MASTER: part})  # as the master weights that they are made from
+                digests.add(unit, (bounds[unit],), {MASTER: self._units[unit]})
+            else:
+                on_device |= {Piece(unit, MASTER, part.dtype, start, len(part)): part for (start, _), part in parts}
+        if on_device:
+            digests.add_pieces(tuple(on_device), [*on_device.values()])
         return units
 
     @staticmethod
