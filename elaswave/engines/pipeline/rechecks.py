@@ -177,7 +177,7 @@ class PipelineRechecks:
         step = member.step + 1
         if not referee.checks_newcomers or (member.size == 1 and not referee.is_asked_for):
             return None
-        is_forced = step in referee.docket.forced_steps
+        is_forced = step in referee.check_state.forced_steps
         num_batches = member.config.micro_batches
         if not (is_forced or is_drawn(seed, step, referee.share * num_batches)):  # a cheap first test
             return None
