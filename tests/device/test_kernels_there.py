@@ -44,7 +44,9 @@ def test_adamw_and_sums_of_squares():
     loops.adamw([one.to(DEVICE) for one in before], there, stretches, **factors)
     assert all(torch.equal(one, other.cpu()) for one, other in zip(after, there, strict=True))
     starts = torch.tensor([0, 256, 512, 600, 856, 857, 1113])
-    assert (loops.square_sums(sums[:1200].to(DEVICE), starts) == loops.square_sums(sums[:1200], starts)).all()
+    assert (
+        in_torch.square_sums(sums[:1200].to(DEVICE), starts).cpu().numpy() == loops.square_sums(sums[:1200], starts)
+    ).all()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.int64])

@@ -126,11 +126,9 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
 
     The order of additions depends only on a chunk's length.
 
-    `values` are float32, or fixed-point sums, which are converted as by `to_float`; on any device. `starts`, ascending
+    `values` are float32, or fixed-point sums, which are converted as by `to_float`; on the host. `starts`, ascending
     from 0, has the first element of each chunk.
     """
-    if not values.is_cpu:
-        return in_torch.square_sums(values, starts).cpu().numpy()
     compiled = load(LOOPS)
     if compiled is None:
         firsts = [*starts[::CHUNKS].tolist(), len(values)]
