@@ -83,11 +83,6 @@ class MainValues:
         self._is_report_taken = False
         self._must_send_all = False
 
-    @property
-    def paths(self) -> Collection[str]:
-        """The paths of the values that the main worker has reported."""
-        return self._outbox.committed.paths
-
     def note_question(self, *, is_main: bool) -> None:
         """Note that the script asks whether this is the main worker; later changes may be the main worker's alone.
 
