@@ -6,17 +6,15 @@ A worker whose CPU can't flush denormals exits with an error, unless the run kee
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.config import DENORMALS_MARK, Denormals
+from elaswave.core.member import Member
 from elaswave.run.telling import tell_warning
 from elaswave.state.numerics import threads
 
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
 
-
-def choose_denormals(member: "Member", before: Denormals) -> None:
+def choose_denormals(member: Member, before: Denormals) -> None:
     """Set whether denormal floats are flushed to zero: by the config, or with `auto` as `before` the resume.
 
     Call it before the first step.
@@ -43,7 +41,7 @@ def denormals_of(optimizers: Iterable[Any]) -> Denormals:
     return Denormals.FLUSH if any(DENORMALS_MARK in group for group in groups) else Denormals.KEEP
 
 
-def mark_denormals(optimizers: Iterable[Any], member: "Member") -> None:
+def mark_denormals(optimizers: Iterable[Any], member: Member) -> None:
     """Record in the optimizers' parameter groups whether this run flushes denormals; see `denormals_of`."""
     for group in (group for optimizer in optimizers for group in optimizer.param_groups):
         if member.config.training.denormals is Denormals.FLUSH:

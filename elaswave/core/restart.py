@@ -87,9 +87,8 @@ class Restart:
     @property
     def finds_last_step(self) -> bool:
         """Whether a restart on this node would lose no step."""
-        checkpoints = self._checkpoints
-        newest = checkpoints.newest()
-        return (folders.step_of(newest) if newest else checkpoints.origin_step) == self._member.step
+        newest = self._checkpoints.newest()
+        return (folders.step_of(newest) if newest else self._checkpoints.origin_step) == self._member.step
 
     @property
     def follows_lost_state(self) -> bool:
@@ -106,8 +105,7 @@ class Restart:
             return ""
         if self.request.training == self._member.training_index:
             return self.request.checkpoint
-        checkpoints = self._checkpoints
-        return "" if checkpoints.newest() is None else str(checkpoints.folder)
+        return "" if self._checkpoints.newest() is None else str(self._checkpoints.folder)
 
     # -- the workers that end ----------------------------------------------------------------------------------
 

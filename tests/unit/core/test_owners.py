@@ -16,7 +16,7 @@ from elaswave.core.main_role import MainReport, MainRole
 PACKAGE = Path(elaswave.__file__).parent
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "remove", "setdefault", "update"}
 OWN_METHODS = {"engine.update", "folder_trial.add"}  # of a member's parts, with the names of a container's methods
-BENCH_PATCHES = ("member.reach", "training.job.member.config")  # a bench counts a step's parts, or varies a setting
+BENCH_PATCH = "member.reach"  # a bench wraps this method to count the parts of a step; it changes no state
 
 
 def path_from_member(node: ast.expr, names: set[str]) -> list[str] | None:
@@ -56,7 +56,7 @@ def test_nobody_changes_a_member_from_outside():
         f"{path.relative_to(PACKAGE)}:{node.lineno}: {ast.unparse(node)}"
         for path in PACKAGE.rglob("*.py")
         for node in changes_of_members(path.read_text())
-        if not (path.is_relative_to(PACKAGE / "lab/bench") and ast.unparse(node) in BENCH_PATCHES)
+        if not (path.is_relative_to(PACKAGE / "lab/bench") and ast.unparse(node) == BENCH_PATCH)
     ]
     assert changes == [], "call a method of the member, or of the part that owns the value"
 
