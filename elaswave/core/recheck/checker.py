@@ -242,11 +242,6 @@ class CorruptionChecker:
         """Return the state of the checks, for a new worker to pass to `join`."""
         return [self.rulings_so_far(), self.going_back.digests.as_json()]
 
-    @property
-    def docket(self) -> CorruptionCheckState:
-        """`check_state`, under the name by which the pipeline reads it."""
-        return self.check_state
-
     def join(self, state: Sequence[Any], *, is_late: bool) -> None:
         """Adopt the `state` of the corruption checks from another worker, once this worker has got the training state.
 
