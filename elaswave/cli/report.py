@@ -33,7 +33,8 @@ EPILOG = """\
 It writes report.html, report.json and trace.json into the run's folder.
 
 Exit status: 0 the verdict is good (so far, if the run is live), 1 it is not,
-as for a run that has failed or differs from --reference, 2 there is no such run."""
+as for a run that has failed or differs from --reference, 2 there is no such
+run."""
 
 REMARKS_MAX = 5  # the page has all
 NAME_WIDTH = 14  # width of the names in the list of facts

@@ -18,7 +18,7 @@ from elaswave.config.loading import apply_overrides
 from elaswave.config.schema import Checkpoint
 from elaswave.control.detector import UNKNOWN_SHARE
 from elaswave.errors import ConfigError
-from elaswave.run import run_folder, telling
+from elaswave.run import run_folder
 
 DEFAULT_PORT = 29400
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -50,7 +50,6 @@ COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch 
 RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
 """An environment variable for workers of a job that may have several nodes: 1 until the nodes have agreed on ranks for
 a process group, then 0."""
-FOLLOWED_VARIABLE = telling.FOLLOWED_VARIABLE
 TORCH_TIMEOUTS_S = (600, 1800)  # the defaults for NCCL and gloo, which frameworks pass on unasked
 TORCH_CONF_KEYS = frozenset(
     {

@@ -42,8 +42,6 @@ STATE_STYLES = {
     RunStatus.FAILED: "red",
     RunStatus.LOST: "red",
 }
-# their writers print these, also where no progress is shown
-PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED, Kind.WAITING, Kind.REPLANNED, Kind.ERROR)
 GAP = 2  # between two columns
 FILE_WIDTH = 120  # of tables in an output that is no terminal
 
@@ -71,7 +69,8 @@ class PlainProgress:
             line = self._run.observe(event)
             is_news = line is not None and line.tone is not Tone.DETAIL
             is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)  # only one worker writes these
-            if is_news and (is_logging_worker or is_only_writer) and event.get("kind") not in PRINTED_BY_WORKERS:
+            is_message = "severity" in event  # `run.telling` prints it, also where no progress is shown
+            if is_news and (is_logging_worker or is_only_writer) and not is_message:
                 write_beside_bars(self._out, f"{line}\n")
         except Exception:  # a closed stream, a malformed event, or a bar that can't be drawn: print nothing more
             self._is_broken = True

@@ -461,7 +461,7 @@ class Replanned(Event):
     """Rank, stage, layers as in `recovery`, and number of micro-batches of each worker."""
     message: str = ""
     """Absent where the event repeats a plan made for a straggler, which it does every 1,000 steps."""
-    severity: Severity | None = None
+    severity: Severity | None
 
 
 @event(Kind.SCALES)
@@ -508,7 +508,7 @@ class Wrong(Event):
     operation: str | None = None
     """The torch operation at which the difference begins."""
     message: str
-    severity: Severity | None = None
+    severity: Severity | None
 
 
 @event(Kind.WENT_BACK)
@@ -522,7 +522,7 @@ class WentBack(Event):
     epoch: int
     """Number of the last view of the workers that end."""
     message: str
-    severity: Severity | None = None
+    severity: Severity | None
     has_lost_state: bool = False
     """The cause is a failure that the snapshots did not cover, not silent data corruption."""
 
@@ -536,7 +536,7 @@ class Reviewed(Event):
     doubtful_from: int | None = None
     """The first step that may still be corrupted; absent if none."""
     message: str
-    severity: Severity | None = None
+    severity: Severity | None
 
 
 @event(Kind.REST)
@@ -591,7 +591,7 @@ class Waiting(Event):
     step: int
     """The last committed step."""
     message: str
-    severity: Severity | None = None
+    severity: Severity | None
     waited_s: float | None = None
     """Seconds waited; null at the beginning of a wait."""
 
@@ -657,7 +657,7 @@ class Error(Event):
     """An error or a warning."""
 
     message: str
-    severity: Severity | None = None
+    severity: Severity | None
     """`error` or `warning`; other kinds of events also have `info`. Earlier releases recorded no severity."""
     ended: bool | None = None
     """The node has left the job with this error."""

@@ -3,6 +3,8 @@
 The process that records a message prints it, unless a command follows the run's events and prints them all. What
 concerns the whole job is therefore told by one worker only. An error that ends its process is only recorded, as the
 process prints it when it exits.
+
+Events without a severity are progress, which `reports.console` prints.
 """
 
 import logging

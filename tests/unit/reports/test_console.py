@@ -10,13 +10,13 @@ from collections.abc import Iterator
 import pytest
 from support.events import Kill, MadeUpRun, write_run
 
-from elaswave.launch.telling import tell_error
 from elaswave.reports.console import Console, PlainProgress
 from elaswave.reports.history import build_history
 from elaswave.reports.state import RunState, RunStatus, Tone
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import read_config, write_config
+from elaswave.run.telling import tell_error
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 
