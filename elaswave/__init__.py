@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from elaswave.errors import ElasWaveError, PeerLost
     from elaswave.job import Job, join
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _HOMES = {
     "Attempt": ("elaswave.engines.pipeline.handles", "Attempt"),
