@@ -111,6 +111,28 @@ def test_activations_stay_on_the_devices_and_no_broken_transfer_counts(
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("orders", ["1:sent 3:sent", "1:stepping 3:stepping", "1:replaying 3:replaying"])
+def test_two_workers_die_while_updates_lie_in_the_sums_and_a_scrub_finds_a_later_flip(
+    there: Starter, tmp_path: Path, orders: str
+):
+    expected = digests(history_of(there, tmp_path / "cpu", workers=1, overrides=["--training.device=cpu"]))
+    history = history_of(
+        there,
+        tmp_path / "far",
+        faults=fault([0], "snapshot", 6, "flip", target="copy"),
+        module="support.step_windows",
+        variables={"STEP_WINDOWS": orders, "FAILS_IN_NCCL": "/"},
+        overrides=["--parallelism.stages=2", "--snapshot.scrub_steps=1"],
+        replace=False,
+    )
+    assert digests(history) == expected
+    assert any(recovery.lost for recovery in history.recovered)
+    events = Follower(tmp_path / "far").drain()
+    assert [event["step"] for event in events if event.get("damaged") == "copy of shard"] == [5]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("collectives", ["nccl", "links"])
 def test_standbys_take_over_there(there: Starter, tmp_path: Path, collectives: str):
     """Over the links, a failure right after a commit rolls the survivors' shards back by a step."""
