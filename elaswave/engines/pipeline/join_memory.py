@@ -1,7 +1,9 @@
 """Keeps new workers out of a running job while their machine lacks the memory for them.
 
-They check that before they ask for a rank, so the members notice nothing of a join that is declined. Only this machine
-is checked: the members on others hand state over, and so need about as much as before, or less.
+Workers check that before they ask for a rank, so the members notice nothing of a join that is declined. Only this
+machine is checked: the members on others hand state over, and so need about as much as before, or less.
+
+## Limits (pipelines): Memory for new workers
 
 A join needs as much as the larger job, and the members' old shards and snapshots besides. They free these as soon as
 all have the new layout, before the optimizer's step. `elaswave plan --lose` estimates the join that brings these ranks
