@@ -75,6 +75,7 @@ nav:
       - events.md
       - scenarios.md
       - compatibility.md
+      - limits.md
       - patches.md
       - upgrading.md
   - Develop:

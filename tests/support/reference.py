@@ -20,6 +20,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 from support.api_reference import api_page
 from support.diagrams import DIAGRAMS
+from support.limits import limits_page
 
 from elaswave.base.patches import declared_patches
 from elaswave.base.releases import all_tested
@@ -280,6 +281,7 @@ PAGES = {
     "api.md": api_page,
     "commands.md": commands_page,
     "events.md": events_page,
+    "limits.md": limits_page,
     "patches.md": patches_page,
     "scenarios.md": scenarios_page,
     "settings.md": settings_page,

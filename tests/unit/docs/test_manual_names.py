@@ -37,3 +37,8 @@ def test_variables_exist():
     of_checkpoints = {f"ELASWAVE_CHECKPOINT_{key.upper()}" for key in Config().checkpoint.model_dump()}
     named = {*re.findall(r"ELASWAVE_\w+", MANUAL)} - of_checkpoints - {WITHOUT_EFFECT}
     assert [name for name in named if name not in strings_of_package()] == []
+
+
+def test_a_thing_has_one_name_outside_of_settings_and_keys():
+    prose = re.sub(r"```.*?```|`[^`]*`|\]\([^)]*\)|\n## \w+\n", "", MANUAL, flags=re.DOTALL)
+    assert re.findall(r".{0,30}\b(?:[Ss]pares?|[Pp]rimary|lanes?)\b.{0,30}", prose) == []
