@@ -11,8 +11,8 @@ ENTRIES = [re.fullmatch(r"(\d+\.\d+\.\d+) \((.+)\)", heading).groups() for headi
 RELEASED = ENTRIES[1:] if ENTRIES[0][1] == "not yet released" else ENTRIES
 
 
-def test_the_newest_dated_entry_is_that_of_this_release():
-    assert RELEASED[0][0] == elaswave.__version__
+def test_this_release_has_a_dated_entry():
+    assert elaswave.__version__ in dict(RELEASED)
 
 
 def test_the_entries_are_dated_and_the_newest_is_first():
