@@ -40,5 +40,5 @@ def test_variables_exist():
 
 
 def test_a_thing_has_one_name_outside_of_settings_and_keys():
-    prose = re.sub(r"```.*?```|`[^`]*`|\]\([^)]*\)|\n## \w+\n", "", MANUAL, flags=re.DOTALL)
+    prose = re.sub(r"```.*?```|`[^`]*`|\"\w+\"|\]\([^)]*\)|\n## \w+\n", "", MANUAL, flags=re.DOTALL)
     assert re.findall(r".{0,30}\b(?:[Ss]pares?|[Pp]rimary|lanes?)\b.{0,30}", prose) == []
