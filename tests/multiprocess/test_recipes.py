@@ -28,7 +28,14 @@ def run(*command: object, **more) -> str:
 
 
 def test_scripts_have_no_known_mistakes():
-    run(BIN / "shellcheck", *ROOT.glob("launch/*.sbatch"), *ROOT.glob("docker/*.sh"), ROOT / ".ci/run", timeout=60)
+    run(
+        BIN / "shellcheck",
+        *ROOT.glob("launch/*.sbatch"),
+        *ROOT.glob("docker/*.sh"),
+        ROOT / ".ci/run",
+        ROOT / "tests/compat/run",
+        timeout=60,
+    )
     task = recipes.read("launch/skypilot.yaml")
     run(BIN / "shellcheck", "--shell=bash", "-", input=task["setup"] + task["run"], timeout=60)
     run(BIN / "hadolint", ROOT / "docker/Dockerfile", timeout=60)

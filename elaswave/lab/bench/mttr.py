@@ -251,9 +251,7 @@ def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dic
     options = {"config": config_toml(values), "faults": scenario_toml(faults)}
     with LocalJob(starter, folder / f"{workers}-workers", workers=workers, suspicion_s=5.0, **options) as job:
         history = job.wait(TIMEOUT_S)
-    complete = [
-        recovery for recovery in recoveries(history) if recovery.mttr_s is not None and recovery.superseded_by is None
-    ]
+    complete = [recovery for recovery in recoveries(history) if recovery.mttr_s is not None]
     phases = {f"{phase}_s": median(recovery.phases_s[phase] for recovery in complete) for phase in Phase}
     return phases | {"redo_s": median(recovery.redo_s or 0.0 for recovery in complete)}
 

@@ -406,7 +406,7 @@ def by_cause(measured: Sequence[MeasuredRecovery]) -> dict[str, dict[str, list[f
     """Return the times of completed recoveries, grouped by cause, with the most frequent cause first."""
     causes: dict[str, list[dict[str, float]]] = {}
     for recovery in measured:
-        if recovery.mttr_s is not None and recovery.superseded_by is None:
+        if recovery.mttr_s is not None:
             times = {"mttr_s": recovery.mttr_s, **{f"{phase}_s": recovery.phases_s[phase] for phase in Phase}}
             causes.setdefault(recovery.cause, []).append({**times, "redo_s": recovery.redo_s or 0.0})
     ordered = sorted(causes.items(), key=lambda item: -len(item[1]))

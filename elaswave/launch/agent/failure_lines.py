@@ -53,7 +53,7 @@ class FailureLines:
         self._view = view
         if before is not None and before.epoch < view.epoch:
             yield from self._note_change(before, view, node_id, now_t)
-        for failure in list(self._failures):
+        for failure in self._failures[:1]:  # the oldest first: its events have the later ones of its step, too
             are_exits_reported = not any(member.worker_id in running for member in failure.failed)
             if are_exits_reported and now_t - failure.read_t >= DELAY_S:
                 failure.read_t = now_t
