@@ -2,7 +2,15 @@
 
 import pytest
 
-from elaswave.base.topology import View, ViewMember, absent_from, all_on_one_machine, failure_domains, lost_between
+from elaswave.base.topology import (
+    View,
+    ViewMember,
+    absent_from,
+    all_on_one_machine,
+    covered_by_snapshots,
+    failure_domains,
+    lost_between,
+)
 
 
 def members(*places: tuple[str, str], bind: str = "10.0.0.7") -> list[ViewMember]:
@@ -46,3 +54,8 @@ def test_who_has_left_as_planned_is_absent_but_not_lost():
     new = View(epoch=2, members=(stays,), reason="", departed=frozenset({leaves.worker_id}))
     assert lost_between(old, new) == (dies,)
     assert absent_from(old, new) == (leaves, dies)
+
+
+@pytest.mark.parametrize(("leaving", "expected"), [("abcd", "ac"), ("bad", "bd"), ("xa", "xa"), ("e", "")])
+def test_workers_leave_in_their_order_as_long_as_each_shard_keeps_a_holder(leaving, expected):
+    assert covered_by_snapshots(leaving, ["ab", "bc", "cd", "da", "e"]) == [*expected]

@@ -130,3 +130,20 @@ def test_a_report_counts_for_a_limited_time_and_a_later_one_begins_a_new_wait():
     assert not waits.cycle(100.0 + AWAITED_S)
     tell(waits, 100.0 + AWAITED_S, "ab", "ba", waited_s=1.0)
     assert not waits.cycle(100.0 + AWAITED_S)
+
+
+@pytest.mark.parametrize(
+    ("reports", "is_deadlock"),
+    [
+        ({0: "reduce", 2: "reduce", 4: "reduce", 5: "reduce"}, True),
+        ({0: "reduce", 2: "reduce", 4: "vote", 5: "vote"}, False),
+        ({0: "reduce", 2: "reduce", 5: "reduce"}, False),
+    ],
+)
+def test_a_wait_for_something_else_or_after_a_pause_is_a_new_one(reports, is_deadlock):
+    waits = WaitGraph()
+    for now in range(6):
+        tell(waits, now, "ba")
+        if now in reports:
+            waits.report(now, Await(worker_id="b", by="a", why=reports[now], waited_s=5.0))
+    assert bool(waits.cycle(5)) is is_deadlock

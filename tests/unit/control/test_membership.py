@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from elaswave.base.topology import LOOPBACK_ONLY, View, ViewMember
 from elaswave.control.detector import NodeLiveness
+from elaswave.control.primary.admission import Admission
 from elaswave.control.primary.membership import (
     REASONS_SHOWN,
     Changes,
@@ -435,3 +436,29 @@ def test_a_peer_with_the_previous_view_gets_only_the_delta():
     full = NewView(view=new)
     assert view_update_for(5, full, delta) is delta
     assert view_update_for(4, full, delta) is view_update_for(5, full, None) is full
+
+
+@pytest.mark.parametrize(
+    ("other", "fields", "expected"),
+    [
+        (node("b", ["m1"]), {}, False),
+        (node("b", fates={"m1": Fate.LOST}), {}, False),
+        (node("b", fates={"m1": Fate.DEPARTED}, liveness=NodeLiveness.GONE), {}, False),
+        (node("b", ["m1"], liveness=NodeLiveness.GONE), {}, True),
+        (node("b", ["m1"]), {"evicted": frozenset({"m1"})}, True),
+        (node("b", ["m1"]), {"term": 1}, True),
+    ],
+)
+def test_a_lost_node_an_eviction_or_a_new_primary_may_split_the_job_and_a_lost_worker_does_not(other, fields, expected):
+    old = view(member(0, "m0"), member(1, "m1", "b"))
+    assert changes_in(state(old, node("a", ["m0"]), other, **fields)).may_diverge is expected
+
+
+def test_workers_wait_for_the_rest_of_their_node_only_if_it_is_new_and_only_for_a_while():
+    known = node("a", ["m0", "x"], expected=3, coming=1)
+    new = node("b", ["y"], index=1, expected=2, coming=1)
+    joining = state(view(member(0, "m0")), known, new)
+    admission = Admission()
+    assert admission.with_delayed_joiners(10.0, joining, 5.0).waiting == {"y"}
+    assert admission.with_delayed_joiners(14.0, joining, 5.0).waiting == {"y"}
+    assert admission.with_delayed_joiners(15.0, joining, 5.0).waiting == set()

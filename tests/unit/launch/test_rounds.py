@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from elaswave.launch.restarts.agent import rounds
-from elaswave.launch.restarts.agent.rounds import Announcement, FailedProcess, RoundPhase
+from elaswave.launch.restarts.agent.rounds import Announcement, FailedProcess, RoundPhase, carries_record
 from elaswave.launch.restarts.policy import JOINED_S, Action, RestartHistory, decide
 
 
@@ -114,3 +114,10 @@ def test_the_first_node_has_the_master_of_all():
 )
 def test_a_process_has_taken_part_if_it_got_further_or_lived_long(lived_s, has_progressed, has_joined):
     assert rounds.worker_end_of(KILLED, lived_s=lived_s, has_progressed=has_progressed).has_joined is has_joined
+
+
+def test_the_first_eight_survivors_carry_the_record_or_else_the_first_new_nodes():
+    old = dict.fromkeys("abcdefghijk")
+    new = dict.fromkeys("zkjihgfedcb")
+    assert {name for name in new if carries_record(name, old, new)} == {*"bcdefghi"}
+    assert {name for name in new if carries_record(name, {"a": None}, new)} == {*"zkjihgfe"}

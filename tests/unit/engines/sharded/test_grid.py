@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.engines.sharded.gradients.sharded_sums import axes_with_direct_sends
-from elaswave.engines.sharded.grid import ALL, BASE_AXES, Grid, fit_grid, have_complete_groups
+from elaswave.engines.sharded.grid import ALL, BASE_AXES, Grid, fit_grid, have_complete_groups, missing_ranks_by_group
 
 
 def test_a_dimension_of_a_mesh_tells_what_it_stands_for():
@@ -56,3 +56,37 @@ def test_gradients_are_sent_directly_within_a_node_and_where_each_node_has_one_s
     grid = fit_grid(Grid.of_one_group(*group), workers)
     nodes = [str(rank // 8) for rank in range(workers)]
     assert [axes_with_direct_sends(grid, nodes, rank) for rank in range(workers)] == [expected] * workers
+
+
+@pytest.mark.parametrize(
+    ("tensor", "context", "experts", "addends"),
+    [
+        (1, 1, 1, 5),
+        (2, 1, 1, 5),  # each worker has another part of a weight
+        (2, 3, 1, 15),  # each third of a sequence gives a gradient
+        (1, 1, 2, 6),  # three rounds of two batches
+        (4, 1, 2, 10),  # two workers have the same expert
+    ],
+)
+def test_exact_sums_have_room_for_every_gradient_of_five_batches(tensor, context, experts, addends):
+    assert Grid.of_one_group(tensor, context, experts).num_addends(5) == addends
+
+
+def test_a_tensor_that_is_split_among_fewer_ranks_has_more_shards():
+    assert Grid(replicas=5, shards=3, mp_size=4).divided_by(2) == Grid(replicas=5, shards=6, mp_size=2)
+
+
+def test_ranks_count_through_a_group_then_the_shards_then_the_replicas():
+    grid = Grid(replicas=2, shards=3, mp_size=2)
+    assert [*map(grid.coordinates, (0, 1, 2, 5, 6, 9))] == [
+        (0, 0, 0),
+        (0, 0, 1),
+        (0, 1, 0),
+        (0, 2, 1),
+        (1, 0, 0),
+        (1, 1, 1),
+    ]
+
+
+def test_only_groups_that_are_partly_there_miss_ranks():
+    assert missing_ranks_by_group([11, 0, 1, 2, 3, 5], 3) == [[4], [9, 10]]

@@ -133,3 +133,17 @@ def test_a_batch_of_another_worker_counts_as_nothing():
     assignment.end()
     assert assignment.counts
     assert assignment.missing() == []
+
+
+@pytest.mark.parametrize(("num_batches", "ranks", "fillers"), [(5, 4, 3), (7, 4, 1), (8, 4, 0), (5, 0, 0)])
+def test_fillers_only_complete_the_last_round(num_batches, ranks, fillers):
+    assignment = assignments("a", num_batches)["a"]
+    assignment.fill_last_round(ranks)
+    assert assignment.num_fillers == fillers
+
+
+def test_results_are_ordered_by_batch_and_then_by_piece():
+    assignment = assignments("a", 3)["a"]
+    assert [*map(assignment.place_of, range(3))] == [0, 1, 2]
+    second_of_four: Any = SimpleNamespace(pieces=4, piece=1)
+    assert [BatchAssignment.place_of(second_of_four, number) for number in range(3)] == [1, 5, 9]

@@ -1,5 +1,6 @@
 """Which folders are checkpoints, which is the newest, and which are deleted."""
 
+import copy
 import json
 import os
 from dataclasses import replace
@@ -498,3 +499,29 @@ def test_a_run_is_found_although_the_clock_of_its_host_was_ahead(tmp_path: Path,
     ahead = start("job", 1e9 + 3600)
     assert folders.runs_before(start("job", 1e9), same_name=True) == [ahead]
     assert start("other", 1e9).name == f"{run_folder.utc_stamp(1e9)}-other"
+
+
+def test_auto_may_resume_from_its_folder_or_else_from_an_earlier_run_of_its_name(tmp_path: Path):
+    made(tmp_path / "20260101-120000-mine" / folders.SUBFOLDER, 2)
+    mine = tmp_path / "20260102-120000-mine"
+    assert folders.may_resume("auto", "", mine)
+    assert not folders.may_resume("auto", "", tmp_path / "20260102-120000-other")
+    assert not folders.may_resume("auto", "", None)
+    assert not folders.may_resume("auto", str(tmp_path / "empty"), mine)
+    assert folders.may_resume("auto", str(made(tmp_path / "full", 2)), None)
+    assert not folders.may_resume("", str(tmp_path / "full"), mine)
+    assert folders.may_resume("any/path", "", None)
+
+
+def test_a_store_that_fails_is_not_taken_for_an_empty_one(monkeypatch):
+    def refuse(_):
+        raise PermissionError
+
+    monkeypatch.setattr(folders, "list_checkpoints", refuse)
+    assert folders.may_resume("auto", "folder", None)
+
+
+def test_an_unseen_part_is_named_also_in_a_copy_of_the_error():
+    error = copy.copy(folders.UnseenPart(3, Path("step-00000002")))
+    assert error.index == 3
+    assert error.folder == Path("step-00000002")

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.kernels.in_torch import FRACTION_BITS
+from elaswave.state.numerics import scales
 from elaswave.state.numerics.scales import (
     BOUND,
     CHANGES,
@@ -208,3 +209,25 @@ def test_the_largest_gradient_is_kept_and_no_number_counts_as_infinite():
     for magnitude, largest in [(2.0, 2.0), (1.0, 2.0), (math.nan, math.inf), (3.0, math.inf)]:
         scales._note_magnitude(0, magnitude)
         assert scales.largest == [largest]
+
+
+def test_compact_sums_of_more_than_512_batches_are_called_coarse():
+    assert [*map(scales.compact_bits, (1, 2, 512, 513))] == [25, 24, 16, 15]
+    assert scales.coarse_sums_warning(512) == ""
+    assert "with 513 batches in a step, compact sums keep only 15 bits" in scales.coarse_sums_warning(513)
+
+
+def test_the_bound_leaves_room_for_the_sum_of_all_micro_batches():
+    assert scales.FIRST.bound(4) == 128
+    assert scales.FIRST.bound(2**13) == 64  # 13 + 6 + 44 bits
+    assert scales.FIRST_COMPACT.bound(4) == 2**-16  # 2 - 16 + 44 bits
+
+
+def test_shifts_move_only_the_scales_of_the_kind_that_was_summed():
+    before = scales.Scales(gradients={0: 3, 1: 5}, squares={0: 10})
+    plain = before.shifted({0: -1, 2: 4}, squared=False)
+    assert plain.gradients == {0: 2, 1: 5, 2: 4}
+    assert plain.squares == {0: 10}
+    squared = before.shifted({0: -1}, squared=True)
+    assert squared.gradients == {0: 3, 1: 5}
+    assert squared.squares == {0: 9}

@@ -8,7 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.state.zero.snapshot_ring import LostState, RestorePlan, ShardOffer, at_risk, choose, holders, most_copies
+from elaswave.state.zero.snapshot_ring import (
+    LostState,
+    RestorePlan,
+    ShardOffer,
+    at_risk,
+    choose,
+    holders,
+    is_swap,
+    most_copies,
+    with_owners,
+)
 
 
 def check_shares(domains, copies, found):
@@ -328,3 +338,30 @@ def test_an_inexact_copy_is_a_source_only_if_there_is_no_exact_one(other, source
     copy = {"layout_epoch": 2, "num_shards": 1, "shard": 0, "version": 5, "owner": False}
     plan = choose({"a": [ShardOffer(**copy, is_exact=False)], "b": [ShardOffer(**copy | other)]})
     assert plan == RestorePlan(layout_epoch=2, version=5, holders=(sources,), servers=sources[:1])
+
+
+def test_a_shard_is_with_its_owner_and_its_holders_once_each():
+    assert with_owners("abc", [(1, 2), (2,), ()]) == [["a", "b", "c"], ["b", "c"], ["c"]]
+    assert with_owners("a", [(0,)]) == [["a"]]
+
+
+def offers_of(own: int, *copies: int, layout_epoch: int = 4, version: int = 9) -> list[ShardOffer]:
+    return [
+        ShardOffer(layout_epoch=layout_epoch, num_shards=3, shard=shard, version=version, owner=shard == own)
+        for shard in (own, *copies)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("second", "third", "expected"),
+    [
+        (offers_of(1, 0), [], True),
+        (offers_of(1, 0), offers_of(2, 1, layout_epoch=3), True),
+        (offers_of(1, 0), offers_of(2, 1), False),  # nobody is new
+        (offers_of(1), [], False),
+        (offers_of(0, 1), [], False),
+        (offers_of(1, 0, version=8), [], False),
+    ],
+)
+def test_a_layout_stays_if_some_have_nothing_of_it_and_the_others_just_their_shards(second, third, expected):
+    assert is_swap([offers_of(0, 2), second, third], [(1,), (2,), (0,)], 4, 9) is expected
