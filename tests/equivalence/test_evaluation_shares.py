@@ -258,8 +258,12 @@ def test_a_stream_whose_order_differs_between_ranks_has_every_row_once_also_afte
 
 
 @slow
-def test_so_it_has_with_fewer_workers_than_ranks_and_on_two_nodes(stream_script, tmp_path):
-    assert results_in(run(tmp_path / "fewer", stream_script, ELASWAVE_WORKERS="4")) == EVERY_ROW_ONCE
+def test_so_it_has_with_fewer_workers_than_ranks(stream_script, tmp_path):
+    assert results_in(run(tmp_path / "job", stream_script, ELASWAVE_WORKERS="4")) == EVERY_ROW_ONCE
+
+
+@slow
+def test_so_it_has_on_two_nodes(stream_script, tmp_path):
     with closing(TrainJob(tmp_path / "job", {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})) as job:
         agents = [job.torchrun(1, "2", command=[stream_script], launcher=warm.TORCHRUN_FRAMEWORKS) for _ in range(2)]
         assert [job.ended(agent, 120) for agent in agents] == [0, 0], job.story()

@@ -120,7 +120,8 @@ def test_mttr_sees_a_contender_recover_from_a_kill(bench, contender, words):
 def test_growth_resumes_a_run_and_replaces_a_worker(bench):
     rows, targets = bench("growth --repetitions 1 --parts length --front-ends loop --steps 4")
     names = ["resume_s", "replacement_s", "the library's resume_s", "step_ms", "the library's step_ms"]
-    assert ([*rows["loop at step 4"]], len(targets)) == (names, 4)
+    assert [*rows["loop at step 4"]] == names
+    assert len(targets) == 4
 
 
 def test_start_reaches_the_first_step_by_every_launcher(bench):

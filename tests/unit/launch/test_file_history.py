@@ -127,10 +127,7 @@ def test_a_setup_finds_what_the_first_ones_found_and_a_replay_what_is_there(name
 
 
 def test_files_of_the_setup_of_other_programs_and_of_elaswave_stay_visible():
-    rows = [write(f"rows/{number}") for number in range(1000)]
-    missing = (f"{number}/" * 40 for number in range(2500))  # so many lookups give the filters false hits
     in_worker(
-        lambda: ([*map(os.path.exists, missing)], os.listdir("rows")),
         lambda: (write("data/cache"), file_history.leave_out(["data/saved/step-"])),
         begin_training,
         lambda: (write("data/saved/step-1"), write("data/saved/last.pt")),
@@ -138,7 +135,6 @@ def test_files_of_the_setup_of_other_programs_and_of_elaswave_stay_visible():
     write("data/foreign")
     found = in_worker(lambda: sorted(path.name for path in Path("data").rglob("*")), is_new=True)
     assert found == str(["cache", "foreign", "saved", "step-1"])
-    assert in_worker(lambda: len(os.listdir("rows")), is_new=True) == str(len(rows))
 
 
 @pytest.mark.parametrize("look", [os.listdir, os.scandir, lambda _: filter(os.path.exists, ["runs/0", "runs/1"])])
@@ -167,6 +163,14 @@ def test_an_output_folder_that_the_setup_has_filled_seems_empty_unless_that_list
 
     in_worker(setup, begin_training, lambda: write("result/last.pt"))
     assert in_worker(lambda: os.listdir("result"), is_new=True) == str(["log"] * lists_it)
+
+
+def test_no_file_is_missing_from_a_listing_after_many_lookups():
+    for number in range(1000):
+        write(f"data/{number}")
+    missing = (f"{number}/" * 40 for number in range(2500))  # so many lookups give the filters false hits
+    in_worker(lambda: [*map(os.path.exists, missing)], lambda: os.listdir("data"), begin_training)
+    assert in_worker(lambda: len(os.listdir("data")), is_new=True) == "1000"
 
 
 def test_a_later_training_finds_the_results_of_earlier_ones_and_not_its_own():
