@@ -154,7 +154,8 @@ def test_a_survivor_is_freed_that_stands_still_in_a_launch_with_pythons_lock(fol
 def test_a_kernel_that_does_not_repeat_its_bits_costs_one_warning(case, folder):
     run = train(folder, "killed", case, kill_at=KILL_AT, spares=1)
     warning = "kernel is not deterministic" if case == "trainer noise" else "not bitwise reproducible"
-    assert (run.workers_at_end, run.output.count(warning)) == (2, 1), run.output
+    assert run.workers_at_end == 2, run.output
+    assert run.output.count(warning) == 1, run.output
 
 
 @pytest.mark.parametrize("case", ["loop carried", "loop sharded carried noise"])
