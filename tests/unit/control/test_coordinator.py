@@ -655,3 +655,19 @@ def test_a_job_with_too_few_workers_takes_the_first_that_is_ready():
     primary.hears("b", report())
     assert primary.views[-1].worker_ids() == ("wa", "x")
     assert not any(view.paused for view in primary.views)
+
+
+def test_a_job_forms_on_a_full_disk_and_does_without_a_witness():
+    primary = Primary()
+    primary.storage_error = OSError("the disk is full")
+    actions = primary.connects("a")
+    assert [view.worker_ids() for view in primary.views] == [("wa",)]
+    assert not sent(actions, msg.Roster)["a"].witness_decides
+
+
+def test_a_fresh_complaint_does_not_count_with_an_overdue_one(primary):
+    primary.hears("a", msg.Suspect(worker_id="wb", why="closed"))
+    primary.runs(TIMEOUTS.reconnect_s - TICK_S)
+    primary.hears("a", msg.Suspect(worker_id="wc", why="closed"))
+    primary.runs(2 * TICK_S)
+    assert [view.reason for view in primary.views[1:]] == ["connections to rank 1 broke"]

@@ -147,3 +147,12 @@ def test_results_are_ordered_by_batch_and_then_by_piece():
     assert [*map(assignment.place_of, range(3))] == [0, 1, 2]
     second_of_four: Any = SimpleNamespace(pieces=4, piece=1)
     assert [BatchAssignment.place_of(second_of_four, number) for number in range(3)] == [1, 5, 9]
+
+
+def test_a_filler_is_computed_once_unless_the_pass_begins_anew():
+    assignment = assignments("ab", 1)["b"]
+    assignment.fill_last_round(2)
+    assert [assignment.current for _ in assignment.own_batches()] == [1]
+    assert [assignment.current for _ in assignment.own_batches()] == []
+    assignment.begin_anew()
+    assert [assignment.current for _ in assignment.own_batches()] == [1]

@@ -23,6 +23,7 @@ from elaswave.engines.pipeline.planner.pipeline_resharding import (
     layers_gib_of,
     memory_limit_of,
 )
+from elaswave.engines.pipeline.planner.scheduler import _uneven_shares
 from elaswave.errors import ConfigError
 
 
@@ -206,3 +207,7 @@ def test_workers_are_regrouped_also_in_steps_too_large_to_simulate_as_one_team(m
     assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]
     monkeypatch.setattr(scheduler, "SEGMENTS_SIMULATED_MAX", 0)
     assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]
+
+
+def test_a_pipeline_of_half_the_speed_is_tried_with_half_and_a_quarter_of_the_others_micro_batches():
+    assert _uneven_shares([((0,),), ((1,),)], 15, (1.0, 0.5)) == [(10, 5), (12, 3)]
