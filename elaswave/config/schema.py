@@ -61,7 +61,8 @@ class Run(Section):
     """The run folder, progress and trackers."""
 
     name: str = "run"
-    """Name of the run; part of its folder's name."""
+    """Name of the run, and part of its folder's name. A script's folder is made before the script reads this: name
+    it with torchrun's `--rdzv-id`, or with `elaswave run --name`."""
     folder: str = "runs"
     """Parent of all run folders; shared storage if the job spans hosts."""
     progress: bool = True

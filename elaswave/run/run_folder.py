@@ -34,6 +34,7 @@ PARENT_VARIABLE = "ELASWAVE_RUNS"  # takes the place of `RUNS`
 RUNS = "runs"  # default parent of all run folders
 STAMP = "%Y%m%d-%H%M%S"
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
+LISTED_RUNS_MAX = 3  # in the error about an unknown name
 LATER_TRAINING = "-training-"
 """The suffix, before the number, in the names of the run folders of a script's later trainings; they lie beside the
 first."""
@@ -242,7 +243,9 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
         if candidate.is_dir() and name_of(candidate.resolve()):
             raise ConfigError("run", str(name), "has no events: it is about to start, or was stopped before")
     known_names = [known_name for run in runs for known_name in (run.name, name_of(run))]
-    remedy = did_you_mean(str(name), known_names).strip() or "start one with `elaswave run`"
+    newest = ", ".join(sorted((run.name for run in runs), reverse=True)[:LISTED_RUNS_MAX])
+    hint = f"the newest: {newest}" if newest else "start one with `elaswave run`"
+    remedy = did_you_mean(str(name), known_names).strip() or hint
     raise ConfigError("run", str(name), f"there is no such run here or in {parents[-1]}/; {remedy}")
 
 

@@ -50,10 +50,10 @@ def test_communicator_times_every_collective(bench):
     assert len(targets) == 3 * 4
 
 
-def test_snapshot_counts_what_each_mode_sends(bench):
+def test_snapshot_counts_what_each_copy_costs(bench):
     rows, _ = bench("snapshot --workers 3 --repetitions 1 --steps 1 --config small.toml")
     sent = sorted(row["sent_per_worker_mib"] for row in rows.values())
-    assert sent == pytest.approx([times * sent[1] for times in (0, 1, 2, 4, 8)])  # 4 bytes a weight, or 16
+    assert sent == pytest.approx([times * sent[1] for times in (0, 1, 2)])
     assert sent[1] > 0
 
 

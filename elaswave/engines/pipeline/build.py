@@ -171,6 +171,8 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
     """
     train = config.training
     if train.compile:
+        if starts_as_main():
+            log.info("compiling the layers; the first step may come only after some minutes")
         check_compiler(device.choose(train.device, 0))
     streams = Streams(train.seed)
     source = MicroBatches(train, dataset)

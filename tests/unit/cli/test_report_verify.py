@@ -83,6 +83,8 @@ def test_a_run_may_be_called_by_its_own_name(runs, monkeypatch):
     assert find_run("tuned") == runs / "20260102-000000-tuned"
     with pytest.raises(ConfigError, match="did you mean tuned"):
         find_run("tunde")
+    with pytest.raises(ConfigError, match=r"the newest: 2026.*-tuned"):
+        find_run("healthy")
     with pytest.raises(ConfigError, match="has no events: it is about to start"):
         find_run("new")
 

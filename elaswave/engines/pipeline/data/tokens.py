@@ -185,14 +185,18 @@ class Tokenizing:
         interval_s = PROGRESS_S
         next_line = Deadline(interval_s)
         count = 0
+        is_shown = False
         for part in parts:
             count += len(part[0] if isinstance(part, tuple) else part)
             if next_line.passed():
                 files = f"file {self._num_files_begun:,} of {len(self._files):,}"
                 log.info(f"tokenizing {self._path}: {count:,} tokens so far, in {files}")
+                is_shown = True
                 interval_s = min(2 * interval_s, PROGRESS_S_MAX)
                 next_line = Deadline(interval_s)
             yield part
+        if is_shown:
+            log.info(f"tokenized {self._path}: {count:,} tokens")
 
 
 def _text_of(row: Row) -> str:

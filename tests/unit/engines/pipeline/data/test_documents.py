@@ -106,7 +106,9 @@ def test_a_large_text_is_never_held_whole_and_its_progress_is_shown(tmp_path, te
     monkeypatch.setattr(tokens, "PROGRESS_S", 0.0)
     monkeypatch.setattr(text_files, "decode", None)
     assert text_of("text", tmp_path / "a.txt") == text + END
-    assert "a.txt: 10,501 tokens so far, in file 1 of 1" in capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert "a.txt: 10,501 tokens so far, in file 1 of 1" in printed
+    assert printed.endswith("a.txt: 10,501 tokens\n")
 
 
 COMPRESSORS = {
