@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from unittest.mock import Mock
 
 import pytest
 from support.events import Memory
@@ -13,6 +14,7 @@ from support.planning import plan_of
 
 from elaswave.base.device import CPU
 from elaswave.config import Config, DvfsBackend, from_mapping
+from elaswave.engines.pipeline.dvfs import backends
 from elaswave.engines.pipeline.dvfs import governor as governor_module
 from elaswave.engines.pipeline.dvfs.backends import Simulated
 from elaswave.engines.pipeline.dvfs.governor import NOT_YET, Governor, WorkerLocation, device_of
@@ -107,6 +109,7 @@ def gpus(monkeypatch: pytest.MonkeyPatch) -> FakeNvml:
     library.nvmlDeviceGetSupportedGraphicsClocks = lambda *_: [mhz for mhz in range(300, 1591, 15) if mhz != 900]
     monkeypatch.setitem(sys.modules, "pynvml", library)
     monkeypatch.setattr(governor_module, "SAMPLE_S", 0.0)
+    monkeypatch.setattr(backends, "Restorer", Mock())  # its process wouldn't know these GPUs
     return library
 
 
