@@ -11,7 +11,6 @@ from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.faults.checker import check, violations
-from elaswave.reports.mttr import recoveries
 
 SCRIPT = str(ROOT / "tests/support/sharded_mixture.py")
 RESULT = re.compile(r"^evaluated.*", re.MULTILINE)
@@ -68,7 +67,9 @@ def test_other_nodes_get_copies_and_a_recovery_moves_little_of_them(job: TrainJo
     assert "the snapshot of shard 0 after step 2 was corrupted" in output
     assert violations(check(job.run_folder)) == []
     (state_bytes,) = {*map(int, re.findall(r"^state after step 2: (\d+)", output, re.MULTILINE))}
-    assert 0 < recoveries(job.history())[0].bytes_moved <= state_bytes / 2
+    entries = job.history().recovered
+    first_epoch = min(entry.epoch for entry in entries if entry.lost)
+    assert 0 < sum(entry.bytes_moved for entry in entries if entry.epoch == first_epoch) <= state_bytes / 2
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ def test_a_survivor_and_a_newcomer_that_is_not_ready_receive_next_to_nothing():
             ids=world.members[:2], bytes_received=0, has_state=me.rank < 2, is_first=me.rank == 0
         )
         config = Config.model_validate({"training": {"denormals": "keep"}})
-        admission._member = SimpleNamespace(world=lambda: world, config=config)
+        admission._member = SimpleNamespace(world=lambda: world, config=config, set_config=lambda _: None)
         admission._pass_state([2])
         world.barrier()
         return [sum(received), [torch.equal(state["weights"], WEIGHTS) for state in adopted]]

@@ -63,6 +63,6 @@ def test_a_wait_has_two_lines_however_many_survivors_record_its_end():
 def test_the_progress_of_a_worker_does_not_repeat_what_the_wait_prints():
     out = io.StringIO()
     progress = PlainProgress(out=out)
-    progress.emit(BEGIN)
-    progress.emit(END)
+    progress.emit({**BEGIN, "severity": "info"})
+    progress.emit({**END, "severity": "info"})
     assert out.getvalue() == ""
