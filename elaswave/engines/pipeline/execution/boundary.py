@@ -273,6 +273,8 @@ def _common_base(overlapping: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the tensor through which the gradients of overlapping tensors flow; raise Unsendable if there is none."""
     bases = {x if x._base is None else x._base for x in overlapping if x.requires_grad}
     base = next(iter(bases), overlapping[0])
+    if base.is_complex() and not (base.is_conj() or overlapping[0].is_complex()):  # as after a rotary embedding
+        base = torch.view_as_real(base)
     has_own_backward = any(x._is_view() and x._backward_hooks for x in overlapping)
     reads_differently = any(x.dtype is not base.dtype or x.is_conj() or x.is_neg() for x in overlapping)
     if len(bases) > 1 or has_own_backward or reads_differently or (bases and not base.requires_grad):

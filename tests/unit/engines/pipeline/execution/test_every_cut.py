@@ -89,6 +89,12 @@ def test_every_cut_has_the_bits_of_none_and_the_gradients_of_torch(case, summed)
         check_model(seed, summed)
 
 
+@pytest.mark.parametrize("seed", [323, 767])
+def test_real_views_of_a_complex_tensor_may_overlap(seed, summed):
+    assert "rotary" in draw_model(seed).ingredients
+    check_model(seed, summed)
+
+
 def test_the_models_have_every_ingredient_several_times():
     counts = Counter(name for seed in range(CASES_IN_CI * MODELS_PER_CASE) for name in draw_model(seed).ingredients)
     assert all(counts[name] >= 5 for name in (*CONTAINERS, *LAYOUTS, *OPERATIONS, *VALUES)), counts
