@@ -22,7 +22,6 @@ BOOKKEEPING = (
     "elaswave.script.variables.",
     "elaswave.script.replay.inspection",
     "elaswave.script.loop.membership.admission",
-    "elaswave.script.legacy.older_checkpoints",
 )
 """Name prefixes of the modules whose work only serves a recovery, so that no script would fail there without the
 job."""

@@ -11,7 +11,6 @@ import re
 from elaswave.base.releases import Releases, release_of
 
 PARTS = {
-    "corrected faults": "elaswave.integrations.legacy.corrected_faults",
     "elastic classes": "elaswave.integrations.unedited.frameworks",
     "first use": "elaswave.integrations.unedited.first_use",
     "trial": "elaswave.integrations.trial.probe",
@@ -111,14 +110,5 @@ MESSAGES = {
     ),
     "monitor": "a monitor of Lightning",
     "job": "`accelerator.job` or `fabric.job`",
-    "changes of zero": (
-        "DeepSpeed's rules hold for steps whose gradients aren't finite, and for dividing the loss of a "
-        "script's own training_step by the accumulated batches"
-    ),
-    "reads own shards": (
-        "each rank reads its own shards of the stream, beginning with the next whole epoch. A Trainer's stream has no "
-        "epochs, so that run keeps its order"
-    ),
-    "tells mode": ("`parallel_mode` is DISTRIBUTED, by which sentence-transformers drops the last batches of an epoch"),
 }
 """The parts of the lower layers' messages that name a framework."""

@@ -31,7 +31,6 @@ from elaswave.integrations.interface.launched import local_ranks, role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.internals import TRAINER_INTERNALS
-from elaswave.integrations.legacy.trainer_step_size import keep_step_size
 from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
 from elaswave.integrations.trainer.attributes import shadowed
@@ -265,7 +264,6 @@ class Elastic(_AnyTrainer):
         saved = saved_scales(resume_from_checkpoint)
         self.__workers = saved.get("workers", self.__workers)
         self.__scales.workers = self.__workers
-        self.__scales.step_size = keep_step_size(self, resume_from_checkpoint, saved, world)
         launched.show_size(self.__workers)
         self.__scales.exponents = saved.get("exponents", [])
         self.__scales.position = saved.get("position")
@@ -335,7 +333,6 @@ class Elastic(_AnyTrainer):
         self.__checkpoints.begin_training(resume, can_resume=can_resume)
         loader = self.__data.loader
         self.__data.seed_sampler(self.args)
-        corrections = self.__data.corrections(self.args, self.__scales.step_size)
         kind = dataclasses.replace(
             self.__data.loop_kind(self.args),
             batches_by_substep=self.__computation.is_by_substep,
@@ -344,7 +341,6 @@ class Elastic(_AnyTrainer):
         framework_loop.follow_framework(
             job,
             kind,
-            corrections,
             after_handover=self.__progress.resume,
             held=(self, self.model, *self.callback_handler.callbacks),
             replays_batches=False,

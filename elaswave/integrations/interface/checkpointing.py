@@ -10,11 +10,9 @@ from torch import nn
 from elaswave.core.folder_trial import TrialFolder
 from elaswave.errors import ElasWaveError
 from elaswave.job import Job, loop_of
-from elaswave.script.kept import KeptObjects, is_sharded
-from elaswave.script.legacy.corrections import BY_RANK_KEY
-from elaswave.script.legacy.older_runs import planned_steps
 from elaswave.script.loop.checkpoints.position import Position, go_on, position_for_framework
 from elaswave.script.loop.checkpoints.saver import marks_for_shapes
+from elaswave.script.loop.kind import BY_RANK_KEY
 from elaswave.state.checkpoint import folders
 
 
@@ -52,7 +50,7 @@ def may_load_by_rank(job: Job, position: Position | None, models: Sequence[nn.Mo
 
 
 def marks_of_run(job: Job, position: Position | None, models: Sequence[nn.Module]) -> Position | None:
-    """Return the saved entries that say which release's training rules a resumed run follows; None for a new run.
+    """Return the saved entries that say which rules of data loading a resumed run follows; None for a new run.
 
     `position` is that of the framework's checkpoint from which the training resumes, if any.
     """
@@ -60,20 +58,6 @@ def marks_of_run(job: Job, position: Position | None, models: Sequence[nn.Module
         weights = (weight for model in models for weight in model.parameters() if not nn.parameter.is_lazy(weight))
         position = marks_for_shapes(job.member, {tuple(weight.shape) for weight in weights})
     return position
-
-
-def planned_steps_of_run(job: Job, models: Sequence[nn.Module]) -> int | None:
-    """Return how many steps were planned for the first loop of the earlier run that trained these weights.
-
-    Returns None if that run's events aren't found.
-    """
-    run_folder = job.member.run_folder
-    weights = (weight for model in models for weight in model.parameters())
-    if run_folder is None or any(is_sharded(weight) or weight.is_meta for weight in weights):
-        return None
-    kept = KeptObjects()
-    kept.modules.extend(dict.fromkeys(models))
-    return planned_steps(run_folder, kept.start_digest().total)
 
 
 def own_folder(job: Job, folder: str | os.PathLike[str], file_pattern: str = "", *, has_shards: bool = False) -> None:

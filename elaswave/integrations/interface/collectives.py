@@ -18,7 +18,6 @@ from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.legacy import corrections
 from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
@@ -161,8 +160,6 @@ class Collectives:
         if loop.status.is_computing and not loop.is_catching_up:
             if is_of_script:
                 loop.collectives.note_script_call(call)
-            if is_of_script and loop.collectives.were_imitated:
-                self._role.tell(corrections.REAL_COLLECTIVES)
             exchange.check_storable(call, value)
             values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size, combine)
             if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:

@@ -25,15 +25,6 @@ from torch.utils.data import (
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
-DROPS_ROUND = "drop_last drops the samples that don't fill a batch on every worker"
-SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the full number of accumulated batches"
-
-
-def world_changes(workers: int) -> list[str]:
-    """Return the notices for a resumed run from a release that showed scripts a single process."""
-    change = f"the script sees a world size of {workers} and the values of all ranks, so what it derives may change"
-    return [change] if workers > 1 else []
-
 
 def refuse_split_by_node(loader: Any) -> None:
     """Raise NotElastic if `split_dataset_by_node` has divided the loader's data set among several processes."""

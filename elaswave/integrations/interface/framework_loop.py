@@ -11,7 +11,6 @@ from torch import nn
 from elaswave.config import Config
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.job import Job, loop_of
-from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.main_worker.trackers import Trackers
 from elaswave.script.variables.objects import class_of_script
@@ -33,7 +32,6 @@ def choose_engine(job: Job, model: nn.Module) -> bool:
 def follow_framework(
     job: Job,
     kind: LoopKind,
-    corrections: Corrections,
     *,
     after_handover: Callable[[], None],
     held: Sequence[Any] = (),
@@ -46,7 +44,6 @@ def follow_framework(
 
     Args:
         kind: the loop's world size, and the rules for its data.
-        corrections: the rules that differ from earlier releases, and what a resumed run of those is told.
         after_handover: called in a new worker that has loaded the state within a step.
         held: objects that the framework calls, such as callbacks. Instances of the script's classes count as
             variables of the script.
@@ -57,7 +54,6 @@ def follow_framework(
     """
     loop = loop_of(job)
     loop.status.kind = kind
-    loop.adapter.corrections = corrections
     loop.adapter.after_handover = after_handover
     loop.adapter.may_run_ahead &= runs_ahead
     loop.script.note_held([*filter(class_of_script, held)])

@@ -5,7 +5,7 @@ several nodes that doesn't reload its loaders. If the check may have changed the
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -15,23 +15,12 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetR
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
-from elaswave.integrations.legacy.step_size import LoopLimits
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler, _parse_num_batches
 from elaswave.script.assigned import assigned
 from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.kind import Driver, LoopKind
 
 SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
-COUNTS_BATCHES = "limit_train_batches and val_check_interval count a worker's batches, not steps"
-SHUFFLES = "Lightning shuffles the training data, beginning with the next whole epoch"
-
-
-def loop_limits(trainer: Any) -> LoopLimits:
-    """Return the script's limits on batches, epochs and steps, from which an older run's batch size is inferred."""
-    epochs = trainer.max_epochs if (trainer.max_epochs or -1) >= 0 else ENDLESS
-    steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
-    return LoopLimits(of_epoch=trainer.limit_train_batches, epochs=epochs, steps=steps)
 
 
 @contextmanager
@@ -101,25 +90,6 @@ class Epoch:
         has_sampler = not self.is_stream and self._loader.batch_size is not None
         is_in_order = type(self._loader.sampler) not in SHUFFLING_SAMPLERS
         return is_distributed and has_sampler and is_in_order and not self._trainer.overfit_batches
-
-    def corrections(self, size_changes: Sequence[str]) -> Corrections:
-        """Return how the handling of this data differs from earlier releases, as notices for a run resumed from one."""
-        has_short_step = not self.is_stream and bool((self._rounds or 0) % self._accumulate)
-        limit = self._trainer.limit_train_batches
-        is_limited = isinstance(limit, int) or limit != 1.0
-        applies = {
-            SHUFFLES: self._is_shuffled_by_lightning,
-            COUNTS_BATCHES: self._accumulate > 1 and (is_limited or isinstance(self._trainer.val_check_interval, int)),
-            data_parallel.DROPS_ROUND: self._drop_limit is not None,
-            data_parallel.SHORT_STEP: has_short_step,
-        }
-        validates = bool(launched.unedited_script) and self._trainer.enable_validation
-        return Corrections(
-            changes=[change for change in applies if applies[change]],
-            world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
-            evaluates=validates,
-            validates=validates,
-        )
 
     def loop_kind(self, data_ranks: int, *, loads_by_rank: bool) -> LoopKind:
         """Return the description of Lightning's loop over this data."""

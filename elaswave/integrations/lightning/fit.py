@@ -20,7 +20,6 @@ from torch.utils.data import DataLoader
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, launched
-from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import hook_of, only_loader
@@ -34,7 +33,7 @@ from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker.arrival import has_one_node
-from elaswave.script.legacy.corrections import SANITY_KEY
+from elaswave.script.loop.kind import SANITY_KEY
 from elaswave.script.variables.undo import Undo
 from elaswave.state.placeholders import is_sharded
 
@@ -81,22 +80,6 @@ class Fit:
     def _trainer(self) -> Any:
         return self._strategy.trainer
 
-    def keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
-        """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
-
-        `saved` is what `StepLoader.state_dict` has stored in the `checkpoint`.
-        """
-        position = saved.get("position") or {"step": checkpoint["global_step"], "before": 0}
-        ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
-        position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
-        accumulation = saved.get("accumulate", self._trainer.accumulate_grad_batches)
-        saved_step_size = saved.get(step_size.KEY)
-        size = self._strategy.step_size
-        workers = self._strategy.workers
-        size.resume(position, saved_step_size, workers=workers, accumulation=accumulation, workers_now=workers)
-        if size.accumulation != self._trainer.accumulate_grad_batches:
-            self._until_teardown.enter_context(shadowed(self._trainer, accumulate_grad_batches=size.accumulation))
-
     def prepare_loading(self, *, has_ranks: bool) -> None:
         """Wrap `train_dataloader`, so that it can be called again for other ranks if `has_ranks`.
 
@@ -120,7 +103,7 @@ class Fit:
             strategy.job, position, [self._trainer.lightning_module]
         )
         strategy.loader_hook = self._hook if is_by_rank else None
-        has_other_steps = strategy.workers != launched.initial_workers() or strategy.step_size.may_differ
+        has_other_steps = strategy.workers != launched.initial_workers()
         loop = self._trainer.fit_loop
         if loop._combined_loader is None or (is_by_rank == was_by_rank and not has_other_steps):
             return
@@ -255,7 +238,6 @@ class Fit:
         framework_loop.follow_framework(
             self._strategy.job,
             replace(kind, reads_gradients=reads_gradients, follows_sanity_check=self._follows_sanity_check),
-            loader.epoch.corrections(self._strategy.step_size.changes),
             after_handover=self._after_handover,
             held=(self._trainer.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),

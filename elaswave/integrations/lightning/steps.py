@@ -2,7 +2,6 @@
 
 import copy
 from collections.abc import Iterator
-from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -11,8 +10,7 @@ from torch.utils.data import DataLoader
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import checkpointing
-from elaswave.integrations.legacy import step_size
-from elaswave.integrations.lightning.data import Epoch, loop_limits
+from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
 from elaswave.script.data.rank_data import rank_data_of
@@ -43,10 +41,7 @@ class StepLoader:
             raise NotElastic("train_dataloader", type(loader).__name__, reason, "use a DataLoader")
         if (data := rank_data_of(loader)) is not None:
             self._of_rank = data.own_loader
-        find_planned_steps = partial(
-            checkpointing.planned_steps_of_run, strategy.job, [strategy.trainer.lightning_module]
-        )
-        self.loader = strategy.step_size.loader_for(loader, find_planned_steps, loop_limits(strategy.trainer))
+        self.loader = loader
         self._strategy = strategy
         self.epoch = Epoch(strategy.trainer, self.loader, strategy.workers)
         self._steps: Iterator[Step] = iter(())
@@ -123,7 +118,7 @@ class StepLoader:
         sizes = {"workers": self._strategy.workers, "accumulate": accumulate, COUNTS_BATCHES_KEY: True}
         monitors = self._strategy.by_ranks.monitors.state()
         job_state = checkpointing.state(self._strategy.job)
-        return sizes | {step_size.KEY: self._strategy.step_size.kept} | job_state | monitors
+        return sizes | job_state | monitors
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Do nothing, as the strategy has read this state before."""

@@ -23,7 +23,6 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
-from elaswave.integrations.legacy import step_size
 from elaswave.integrations.lightning.data import evaluating_for_all
 from elaswave.integrations.lightning.fit import Fit
 from elaswave.integrations.lightning.logs import TrainerLogs, take_over_logs, update_role
@@ -87,7 +86,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.__owns_job = False
         self.slots: Any = None  # the `AccumulationSlots` of the Trainer that fits
         self.workers = launched.initial_workers()
-        self.step_size = step_size.StepSize(1, launched.world)
         self.loader_hook: LoaderHook | None = None  # if the training data sees its rank
         self.__limits = ExitStack()  # undoes the changes to the Trainer at `teardown`
         self.__error: BaseException | None = None
@@ -167,7 +165,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         epoch_loop = self.trainer.fit_loop.epoch_loop  # the job agrees on a stop itself
         self.__limits.enter_context(shadowed(epoch_loop, _broadcast_sigterm_tensor=partial(lambda: None)))
         refuse_inelastic_options(self.trainer, self.lightning_module)
-        self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches, launched.world)
         self.__owns_job |= self.job is None
         if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
@@ -229,7 +226,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
                     type(connector).prepare_data(connector)
 
     def setup(self, trainer: Any) -> None:
-        """Adopt a checkpoint's world size, step size and tracker runs, and then set up the Trainer.
+        """Adopt a checkpoint's world size and tracker runs, and then set up the Trainer.
 
         A run keeps the size of its steps, on which the schedules depend that the module creates here.
         """
@@ -239,7 +236,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             self.workers = saved["workers"]
             if self.__is_fitting:
                 launched.show_size(self.workers)
-                self.__fit.keep_step_size(saved, checkpoint)
             if runs := saved.get("trackers"):
                 framework_loop.trackers(self.job).resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)

@@ -76,7 +76,6 @@ class ZeroEngine:
             with_frozen: JointTask("consolidated_state_dict", partial(self._consolidate, lambda _: None, with_frozen))
             for with_frozen in (False, True)
         }
-        loop_of(job).adapter.has_zero = True
         _install()
         _engines[model] = self
         engine: Any = loop_of(job).engine

@@ -1,7 +1,6 @@
 """The batches of an epoch as the Trainer has them on several processes."""
 
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -10,16 +9,11 @@ from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
-from elaswave.integrations.legacy.step_size import KEPT_SIZE
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.legacy import corrections
-from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.kind import Driver, LoopKind
-
-OWN_TOKENS = "average_tokens_across_devices=False averages over the tokens of each process"
-OWN_LOSS = "a loss that ignores num_items_in_batch is not weighted by tokens"
+from elaswave.state.checkpoint import migrate
 
 
 class EpochData:
@@ -65,21 +59,6 @@ class EpochData:
         if isinstance(sampler, SeedableRandomSampler) and args.data_seed is None:
             sampler.initial_seed = args.seed
 
-    def corrections(self, args: Any, kept_size: Sequence[int] | None) -> Corrections:
-        """Return how the handling of this data differs from earlier releases, as notices for a run resumed from one."""
-        changes = [] if self.limit is None else [f"{data_parallel.DROPS_ROUND}, so the training may have fewer steps"]
-        if self._workers > 1 and not args.average_tokens_across_devices:
-            changes.append(OWN_TOKENS)
-        world_changes = [*data_parallel.world_changes(self._workers), *[OWN_LOSS] * (self._workers > 1)]
-        if kept_size:
-            world_changes.append(KEPT_SIZE.format(*kept_size))
-        return Corrections(
-            changes=changes,
-            world_changes=world_changes,
-            evaluates=args.eval_strategy != "no",
-            has_told_mode=self._workers > 1 and "sentence_transformers" in sys.modules,
-        )
-
     def loop_kind(self, args: Any) -> LoopKind:
         """Return the description of the Trainer's loop over this data."""
         sets_epoch = isinstance(self.loader, DataLoader) and data_parallel.accelerate_sets_epoch(
@@ -112,5 +91,5 @@ def position_without_skip(saved: Mapping[str, Any] | None, step: int, per_epoch:
     `saved` is the checkpoint's position, or None for a stock checkpoint, whose data is then ordered by `seed`.
     `per_epoch` is the number of steps in an epoch.
     """
-    position = saved or {"loop": 0, "before": 0, "step": step, "seed": seed, **corrections.marks(0)}
+    position = saved or {"loop": 0, "before": 0, "step": step, "seed": seed, **migrate.marks()}
     return {**position, "place": (step // per_epoch, 0), "stream": None}

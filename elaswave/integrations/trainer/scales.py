@@ -21,7 +21,6 @@ class Scales(TrainerCallback, ExportableState):
         trackers: the ids of the trackers' runs that the job logs to.
         generation: for TRL's trainers, the number of micro-batches in a generation and of iterations over them; None in
             older checkpoints.
-        step_size: the run's batch size and accumulation, if the script asks for others; see `keep_step_size`.
     """
 
     workers: int = 1
@@ -29,7 +28,6 @@ class Scales(TrainerCallback, ExportableState):
     position: dict[str, Any] | None = None
     trackers: dict[str, str] = field(default_factory=dict)
     generation: list[int] | None = None
-    step_size: list[int] | None = None
 
     def state(self) -> dict[str, Any]:
         return {"args": {}, "attributes": dict(vars(self))}

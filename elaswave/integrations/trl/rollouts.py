@@ -47,7 +47,7 @@ from elaswave.integrations.trl.metrics import (
 )
 from elaswave.integrations.trl.schedule import GenerationUse, Schedule
 from elaswave.job import Job
-from elaswave.script.legacy.corrections import BY_SUBSTEP_KEY
+from elaswave.script.loop.kind import BY_SUBSTEP_KEY
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.once_store import Span
 

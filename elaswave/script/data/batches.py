@@ -31,6 +31,7 @@ from elaswave.script.data.streams import AsRank, Stream, no_batches_error
 from elaswave.script.data.whole_stream import WholeStream
 from elaswave.script.variables.objects import ARRAYS
 from elaswave.script.variables.values import digest_of
+from elaswave.state.checkpoint import migrate
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
@@ -353,12 +354,13 @@ class Batches:
         self._has_stored_order = bool(state.get("order"))
         self._order = Order.from_stored(state["order"]) if self._has_stored_order else None
         bookmarks = state.get("stream", [])
-        if isinstance(self.stream, WholeStream) and self._streams_of_ranks(ENDLESS):
-            self.stream.close()  # the run may have the order of an earlier release
         if not self.stream or bookmarks is None:
             return
         if isinstance(self.loader.dataset, Stream):  # of an integration
             self.stream.resume(state.get("stream", self.stream.bookmarks))
+            return
+        is_by_ranks = bool(self._streams_of_ranks(0))
+        if self._keeps_loader_order and migrate.has_outdated_bookmarks(state, is_by_ranks=is_by_ranks):
             return
         had_lanes = isinstance(bookmarks, Mapping)
         if had_lanes != isinstance(self.stream, ShardedStream):

@@ -10,7 +10,10 @@ from torch.utils.data import DataLoader
 
 if TYPE_CHECKING:
     from elaswave.script.data.batches import Batches
-    from elaswave.script.loop.status import Cursor
+
+BY_RANK_KEY = "loads_by_rank"  # in a checkpoint, as are the next two; see `LoopKind`
+BY_SUBSTEP_KEY = "batches_by_substep"
+SANITY_KEY = "follows_sanity_check"
 
 
 class Driver(Enum):
@@ -66,20 +69,24 @@ class LoopKind:
         """Return the kind of a loop over a loader: this one for the adapter's loader, and else that of `job.steps`."""
         return self if loader is self.loader else LoopKind()
 
-    def order_in(self, epoch: int, cursor: "Cursor", seed: int) -> DataLoader | None:
-        """Return the loader whose order an epoch has by the framework's rules; None if it has the script's own."""
-        return self.reordered(seed) if self.reordered and epoch >= cursor.first_corrected_epoch else None
+    def marks(self) -> dict[str, bool]:
+        """Return the checkpoint's entries for the rules of data loading that a run keeps from its start."""
+        rules = {
+            BY_RANK_KEY: self.loads_by_rank,
+            BY_SUBSTEP_KEY: self.batches_by_substep,
+            SANITY_KEY: self.follows_sanity_check,
+        }
+        return {key: True for key, holds in rules.items() if holds}
 
-    def streams_in(self, epoch: int, cursor: "Cursor", batches: "Batches") -> Sequence[Any]:
-        """Return the part of the stream that each rank reads in an epoch; none if they take turns in all of it."""
-        applies = batches.loader is self.loader and epoch >= cursor.first_epoch_by_shards
-        return self.streams_of_ranks if applies else ()
+    def order_for(self, seed: int) -> DataLoader | None:
+        """Return the loader whose order the data has by the framework's rules; None if it has the script's own."""
+        return self.reordered(seed) if self.reordered else None
 
-    def dataset_epoch_in(self, epoch: int, cursor: "Cursor", batches: "Batches") -> int | None:
+    def dataset_epoch_in(self, epoch: int, batches: "Batches") -> int | None:
         """Return what the data set's `set_epoch` gets for an epoch, or None for no call.
 
         In a loop of the script's own, only a stream is told its pass, which the script can't see.
         """
-        if batches.loader is self.loader and epoch >= cursor.first_set_epoch:
+        if batches.loader is self.loader:
             return None if self.dataset_epoch is None else self.dataset_epoch(epoch)
         return epoch if batches.stream else None

@@ -4,7 +4,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,6 @@ from elaswave.script.data.epochs import LoopRequest
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import BEFORE_BATCHES, keep_initial_seed, seed_all
 from elaswave.script.kept import KeptObjects
-from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.checkpoints.position import Position
 from elaswave.script.loop.checkpoints.saver import Checkpointing
@@ -72,14 +71,10 @@ class AdapterSettings:
 
     Attributes:
         may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
-        corrections: how the rules of the adapter's loop differ from those of earlier releases.
-        has_zero: the script has asked its framework for ZeRO.
         after_handover: called in a new worker that has loaded the state in the midst of a step.
     """
 
     may_run_ahead: bool
-    corrections: Corrections = field(default_factory=Corrections)
-    has_zero: bool = False
     after_handover: Callable[[], None] = lambda: None
 
 

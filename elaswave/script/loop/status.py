@@ -26,15 +26,6 @@ class Cursor:
     script_seed: int = SCRIPT_SEED_LIMIT  # that the script has given to torch
     steps_before: int = 0  # number of the last step before the present loop
     next_batch: BatchPosition | None = None  # the first one of the next step; None until the loop has begun
-    first_corrected_epoch: int = 0  # later in a run that an earlier release has begun; see `corrections`
-    first_set_epoch: int = 0  # the same, for the calls of a data set's `set_epoch`
-    first_epoch_by_shards: int = 0  # the same, for the division of a stream among the ranks
-    averages_statistics: bool = False  # an earlier release has begun the run; see `buffers`
-
-    @property
-    def first_epochs(self) -> tuple[int, int, int]:
-        """The first epoch under each data rule that earlier releases lacked, as arguments of `corrections.marks`."""
-        return self.first_corrected_epoch, self.first_set_epoch, self.first_epoch_by_shards
 
 
 class Stage(Enum):

@@ -222,12 +222,6 @@ def without_skips(excerpt: Excerpt) -> Excerpt:
     return {**excerpt, "skipped": _as_tensor([]), "skips": []}
 
 
-def excerpt_of_lines(lines: torch.Tensor) -> Excerpt:
-    """Return the excerpt for the journal of an older checkpoint, which has nothing but the gzip file."""
-    count = gzip.decompress(lines.numpy().tobytes()).count(b"\n")
-    return without_skips({"count": count, "lines": lines, "blocks": [(0, count, len(lines))]})
-
-
 def _compress(lines: Sequence[bytes]) -> bytes:
     return gzip.compress(b"".join(line + b"\n" for line in lines), compresslevel=1, mtime=0)
 

@@ -505,8 +505,7 @@ class Replay:
         lines = checkpoint["journal"]
         if lines is None or not self.is_recorded or self.mode is Mode.NONE:
             return
-        index = checkpoint["journal_index"]
-        excerpt = journal.excerpt_of_lines(lines) if index is None else {**index, "lines": lines}
+        excerpt = {**checkpoint["journal_index"], "lines": lines}
         if len(self.journal) == self._first_line:  # otherwise it has them from a worker that has failed since
             exit_line = checkpoint.get("exit_line")
             self.journal.append([ReplayEvent(ReplayKind.RESUMED, {}, excerpt["count"] + bool(exit_line))])

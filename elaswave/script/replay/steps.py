@@ -12,14 +12,12 @@ import torch
 from torch.utils._pytree import tree_map
 
 from elaswave.base.allocation import reserve_heap, retain_freed_memory
-from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients
-from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.ranks.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.fallback import Fallback
@@ -155,14 +153,7 @@ class ReplayedSteps:
         self.has_entered = True
         loop.status.index = beginning["index"]
         seed, script_seed = beginning["seeds"]
-        loop.move_to(
-            beginning["step"],
-            steps_before=beginning["before"],
-            seed=seed,
-            script_seed=script_seed,
-            first_set_epoch=beginning.get(SET_EPOCH_KEY, ENDLESS),
-            first_epoch_by_shards=beginning.get(SHARDS_KEY, ENDLESS),
-        )
+        loop.move_to(beginning["step"], steps_before=beginning["before"], seed=seed, script_seed=script_seed)
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
         return True
 

@@ -13,7 +13,7 @@ from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
 from elaswave.run.events import Recorder
 from elaswave.script.kept import KeptObjects, KeptValues
-from elaswave.script.legacy import older_checkpoints
+from elaswave.script.variables import objects
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.iterators import position_of
 from elaswave.script.variables.main_values import MainValues
@@ -31,6 +31,7 @@ from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
 from elaswave.script.variables.values import Values
 from elaswave.state import states
+from elaswave.state.checkpoint import migrate
 
 NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be put back; see docs/replacements.md"
 
@@ -420,8 +421,11 @@ class Script:
 
     def restore_older(self, stored: Any, *, tells: bool) -> None:
         """Set the script's values from a checkpoint that has no journal."""
-        if stored is not None and not self._is_off:
-            older_checkpoints.restore(stored, self._roots(), tells=tells)
+        if stored is None or self._is_off:
+            return
+        access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
+        if (lacking := migrate.restore_variables(stored, self._roots(), access)) and tells:
+            worker_log.warning(f"the resumed run lacks what the script had changed of {format_paths(lacking)}")
 
 
 def _may_have_unsaved_values(kept: Any) -> bool:

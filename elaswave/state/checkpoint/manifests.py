@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import migrate
 
 MANIFEST_FILE = "elaswave.json"
 FORMAT = 1
@@ -43,6 +44,7 @@ class Manifest:
         attempt: the name of the one save that all the checkpoint's files come from.
         counts_draws: a pipeline's dropout draws anew at each call in a layer; false if an earlier release began it.
         release: the release that wrote a pipeline's checkpoint; empty for 0.5.0 and earlier ones.
+        rules: the revision of the formats and results of the release that wrote it; see `migrate`.
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
     """
 
@@ -62,6 +64,7 @@ class Manifest:
     counts_draws: bool = False
     release: str = ""
     attention: str = ""
+    rules: int = migrate.REVISION
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]
@@ -102,7 +105,7 @@ def read_manifest(folder: Path) -> Manifest:
         if (number := values.pop("format", None)) != FORMAT:
             newer = isinstance(number, int) and number > FORMAT
             raise ValueError(f"its format is {number}, not {FORMAT}" + newer * "; a newer release of elaswave reads it")
-        manifest = _MANIFEST_VALIDATOR.validate_python(values)
+        manifest = _MANIFEST_VALIDATOR.validate_python(migrate.manifest(values))
         int(manifest.digest, 16)  # raises ValueError unless it is hexadecimal
     except FileNotFoundError:
         raise ConfigError(

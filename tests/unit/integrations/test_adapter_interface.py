@@ -14,7 +14,7 @@ OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sha
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
-    "integrations job.Job script.loop.steps.step.Step script.loop.kind script.legacy launch.worker.arrival",
+    "integrations job.Job script.loop.steps.step.Step script.loop.kind launch.worker.arrival",
     "base config errors run state launch.launch_settings.adopt_timeout",  # utilities, which know no job
     "launch.worker.import_hooks",  # installs classes
     "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.main_worker.trackers",

@@ -9,12 +9,11 @@ import torch
 from support.lazy import Lazy
 
 from elaswave.errors import NotElastic
-from elaswave.integrations.catalogue import MESSAGES
 from elaswave.integrations.interface import divided_work, exchange, launched
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.run.run_folder import mark_begun
-from elaswave.script.legacy import corrections
+from elaswave.state.checkpoint import migrate
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 accelerate = Lazy("accelerate")
@@ -51,17 +50,15 @@ def test_without_dispatch_each_rank_trains_its_own_shards_also_after_a_resume(tm
     assert rows_by_shard(tmp_path, False) == rows_by_shard(tmp_path, False, after=10) == [24, 0, 24, 0, 24, 0]
 
 
-def test_a_run_of_an_earlier_release_keeps_its_order_through_further_checkpoints(tmp_path, capsys):
-    in_one_order = rows_by_shard(tmp_path, None)
+def test_a_run_of_an_earlier_release_goes_on_with_the_shards_of_its_ranks(tmp_path, capsys):
+    assert rows_by_shard(tmp_path, None) == [40, 32, 0, 0, 0, 0]
     path = tmp_path / "checkpoint-5/trainer_state.json"
     saved = json.loads(path.read_text())
     position = saved["stateful_callbacks"]["Scales"]["attributes"]["position"]
-    del position[corrections.SHARDS_KEY]
-    position[corrections.REVISION_KEY] = corrections.STAND_INS
+    del position[migrate.REVISION_KEY]
     path.write_text(json.dumps(saved))
-    assert rows_by_shard(tmp_path, False, after=5) == in_one_order == [40, 32, 0, 0, 0, 0]
-    assert rows_by_shard(tmp_path, False, after=10) == in_one_order
-    assert capsys.readouterr().err.count(MESSAGES["reads own shards"]) == 1
+    assert rows_by_shard(tmp_path, False, after=5) == [30 + 14, 0, 14, 0, 14, 0]
+    assert capsys.readouterr().err.count("is of an earlier release") == 1
 
 
 @pytest.mark.parametrize(("own_rows", "other_rows"), [(2, 5), (5, 2), (3, 3)])

@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
-from elaswave.script.legacy import corrections
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 lightning = Lazy("lightning")
@@ -106,7 +105,7 @@ def test_the_batch_of_a_missing_rank_is_computed_once_with_the_counters_of_that_
 
 
 @pytest.mark.parametrize("momentum", [0.1, None])
-def test_a_batch_norm_has_the_statistics_of_rank_0_unless_its_run_has_averaged_them(momentum, monkeypatch, tmp_path):
+def test_a_batch_norm_has_the_statistics_of_rank_0(momentum, monkeypatch):
     class WithNorm:
         def setup(self, stage):
             self.norm = nn.BatchNorm1d(1, momentum=momentum, affine=False)
@@ -116,14 +115,7 @@ def test_a_batch_norm_has_the_statistics_of_rank_0_unless_its_run_has_averaged_t
 
     of_rank = fit(WithNorm, strategy="auto", data=SAMPLES[:8]).norm.state_dict()
     monkeypatch.setenv("ELASWAVE_WORKERS", "2")
-    saving = callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
-    torch.testing.assert_close(fit(WithNorm, callbacks=saving).norm.state_dict(), of_rank)
-    older = torch.load(path := tmp_path / "epoch=0.ckpt")
-    position = older["loops"]["fit_loop"]["state_dict"]["combined_loader"][0]["position"]
-    position[corrections.REVISION_KEY] = corrections.GROUP_CONTRACT
-    del position[corrections.AVERAGES_KEY]
-    torch.save(older, path)
-    assert fit(WithNorm, resume=path).norm.num_batches_tracked == 2 * (8 + 3)  # a step then counts one batch
+    torch.testing.assert_close(fit(WithNorm).norm.state_dict(), of_rank)
 
 
 @pytest.mark.parametrize("has_one_node", [True, False])

@@ -10,7 +10,6 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, SequentialSampler
 
 from elaswave.integrations.interface import launched
-from elaswave.script.legacy import corrections
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 stock_loaders = Lazy("accelerate.data_loader")
@@ -138,26 +137,19 @@ def test_accelerate_counts_on_after_a_resume(skipped, expected, tmp_path):
         assert script.evaluate() == {1}
 
 
-def make_older(position):
-    del position[corrections.SET_EPOCH_KEY]
-    position[corrections.REVISION_KEY] = corrections.ZERO
-
-
-def test_an_older_run_of_accelerate_ends_its_epoch_as_it_began(tmp_path, capsys):
+def test_an_older_run_of_accelerate_has_the_calls_from_its_first_step_on(tmp_path):
     with Script(Epochs()) as script:
         script.train()
         script.train(after_step=lambda: script.accelerator.save_state(tmp_path))
     saved = json.loads((tmp_path / "elaswave.json").read_text())
-    make_older(saved)
     del saved["loader_epochs"]
     (tmp_path / "elaswave.json").write_text(json.dumps(saved))
     with Script(Epochs()) as script:
         script.accelerator.load_state(tmp_path)
-        assert [script.train(1), script.train()] == [[UNSET], [2, 2]]
-    assert capsys.readouterr().err.count(corrections.CALLS_SET_EPOCH) == 1
+        assert [script.train(1), script.train()] == [[1], [2, 2]]
 
 
-def test_a_trainer_calls_it_once_for_each_epoch_that_it_trains(tmp_path, capsys):
+def test_a_trainer_calls_it_once_for_each_epoch_that_it_trains(tmp_path):
     def calls(resume=None, sampling="sequential"):
         data = Epochs()
         options = {"per_device_train_batch_size": 1, "save_steps": 3, "train_sampling_strategy": sampling}
@@ -168,13 +160,6 @@ def test_a_trainer_calls_it_once_for_each_epoch_that_it_trains(tmp_path, capsys)
     assert calls(sampling="random") == []
     assert calls() == [0, 1, 2]
     assert calls(str(tmp_path / "checkpoint-3")) == [1, 2]
-    path = tmp_path / "checkpoint-3/trainer_state.json"
-    saved = json.loads(path.read_text())
-    make_older(saved["stateful_callbacks"]["Scales"]["attributes"]["position"])
-    path.write_text(json.dumps(saved))
-    assert corrections.CALLS_SET_EPOCH not in capsys.readouterr().err
-    assert calls(str(tmp_path / "checkpoint-3")) == [2]
-    assert capsys.readouterr().err.count(corrections.CALLS_SET_EPOCH) == 1
 
 
 @pytest.mark.parametrize("data", [Epochs, EpochStream])

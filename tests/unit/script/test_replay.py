@@ -26,6 +26,7 @@ from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.structure import structure_of
 from elaswave.script.variables.undo import Undo
 from elaswave.script.variables.values import UNSENDABLE, to_send
+from elaswave.state.checkpoint import migrate
 
 
 def read_all(reader, *, skips):
@@ -64,7 +65,8 @@ def test_a_reader_gets_each_line_once_from_any_excerpts(seed, monkeypatch):
     assert [*map(json.loads, gzip.decompress(stored["lines"].numpy().tobytes()).splitlines())] == lines
     resumed, older = Journal(), Journal()
     resumed.extend(0, stored)
-    older.extend(0, journal.excerpt_of_lines(stored["lines"]))
+    index = migrate.loop_state({"journal": stored["lines"]})["journal_index"]
+    older.extend(0, {**index, "lines": stored["lines"]})
     assert read_all(older, skips=True) == lines
     position = 0
     for line in read_all(resumed, skips=True):

@@ -28,7 +28,6 @@ from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients
-from elaswave.script.legacy import corrections
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above
@@ -39,8 +38,6 @@ if TYPE_CHECKING:
 Epoch = Generator[Any, None, None]
 
 
-OWN_GRADIENTS = "each rank adds up the gradients of its own samples, so their last digits differ"
-DIVIDES_LOSS = "each loss is divided by the accumulation before its backward pass, so the last digits may differ"
 SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step",
@@ -88,6 +85,7 @@ class BatchwiseTraining:
         """Set up the state for the script's loops over prepared loaders; the class's docstring explains the fields."""
         world.subgroups.has_script_loop = True
         self.job = job
+        self.accumulate = accumulate
         self.group_size = group_size
         self.is_resumed = False
         self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
@@ -96,7 +94,7 @@ class BatchwiseTraining:
         self._checks = LoopChecks(self, backward_name)
         self._epoch_limit = epoch_limit
         self._divides_loss = divides_loss
-        self.position = TrainingPosition(self, self._checks, accumulate, fallback_seed)
+        self.position = TrainingPosition(self, self._checks, fallback_seed)
         self.modules: list[torch.nn.Module] = []
         self.reading = RankReading(job, self.modules)
         self.held = list[Any]()
@@ -124,10 +122,6 @@ class BatchwiseTraining:
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
         self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
         self._open_epoch: Callable[[], Epoch | None] = lambda: None
-
-    @property
-    def accumulate(self) -> int:
-        return self.position.size.accumulation
 
     @property
     def data_ranks(self) -> int:
@@ -265,8 +259,6 @@ class BatchwiseTraining:
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
         interleaved = self.dealt_out(loader, workers)
-        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or interleaved is not None)
-        other_loaders = [other for other in self.loaders if other.loader is not script_loader]
         loop.status.kind = LoopKind(
             driver=Driver.PREPARED_LOADER,
             world_size=launched.initial_workers(),
@@ -277,15 +269,6 @@ class BatchwiseTraining:
             streams_of_ranks=self.streams_of_ranks(loader, workers),
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
             loads_by_rank=self.reading.is_by_rank,
-        )
-        loop.adapter.corrections = corrections.Corrections(
-            changes=self._changes_for(script_loader, limit),
-            world_changes=[*data_parallel.world_changes(workers), *self.position.size.changes],
-            evaluates=loop.engine.computes_alone and bool(other_loaders),
-            divides_more=bool(launched.unedited_script)
-            and any(other.is_stream or not loop.engine.computes_alone for other in other_loaders),
-            rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
-            loader_changes=[DIVIDES_LOSS] if self._divides_loss and self.accumulate > 1 else (),
         )
         loop.carried_gradients.hide()
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
@@ -319,22 +302,6 @@ class BatchwiseTraining:
             yield copy.deepcopy(next(iter(self.reading.for_one_worker(loader))))
         finally:
             loop.script.put_back()
-
-    def _changes_for(self, loader: DataLoader, limit: int | None) -> list[str]:
-        """Return the notices about changed rules for this loader, for a run that resumes from an earlier release."""
-        changes = [] if limit is None else [data_parallel.DROPS_ROUND]
-        if self._divides_loss and self._may_end_with_short_step(loader):
-            changes.append(data_parallel.SHORT_STEP)
-        return changes
-
-    def _may_end_with_short_step(self, loader: DataLoader) -> bool:
-        """Return whether an epoch's last step may accumulate fewer batches than the other steps."""
-        if self.accumulate == 1:
-            return False
-        try:
-            return self.rounds_of(loader) % self.accumulate != 0
-        except TypeError:  # it has no length
-            return True
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
         """Yield this worker's batches of a step, and then carry over the gradients if no optimizer has used them.

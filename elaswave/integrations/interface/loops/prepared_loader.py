@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.engines.selection import loop_for_kept_models
-from elaswave.errors import ConfigError, NotElastic
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.callers import calling_frame
 from elaswave.integrations.interface.divided_work import ALL_BATCHES
@@ -29,7 +29,6 @@ from elaswave.integrations.interface.loops.script_loop import formats_result, ta
 from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.job import loop_of
-from elaswave.script.data.batch_size import batch_size_of
 from elaswave.script.variables.objects import frames_above, is_of_script
 
 EARLY_LENGTH = (
@@ -215,7 +214,7 @@ class Loader:
         return shares.will_have_real_ranks(self._training) and len(self.share_of(rank)) == length
 
     def _begin_first_loop(self) -> None:
-        """Before the first iteration, check earlier results of `len(loader)`, and adopt a resumed run's batch size.
+        """Before the first iteration, check earlier results of `len(loader)`.
 
         If this loader trains, the unused ones are checked as evaluation loaders. When their use is certain, it is too
         late to fall back.
@@ -223,17 +222,8 @@ class Loader:
         unused = self._training.unused_loaders
         aliases = [other for other in unused if other.loader is self.loader]  # see `skipping`
         unused.difference_update(aliases)
-        loader = self.loader if self._evaluates else self._training.position.with_batch_size_of_run(self.loader)
         for alias in aliases:
             alias.check_early_lengths(evaluates=self._evaluates)
-            if loader is not alias.loader and alias.early_lengths:
-                size = batch_size_of(loader)
-                why = (
-                    f"the run had {size}, as its release showed scripts a world size of 1, and the script has counted "
-                    f"with len(loader) already; give it {size} to resume"
-                )
-                raise ConfigError("DataLoader.batch_size", batch_size_of(alias.loader), why)
-            alias.loader = loader
         for other in () if self._evaluates else unused:
             other.check_early_lengths(evaluates=True)
 

@@ -1,41 +1,33 @@
 """The position of a training of Accelerate or Fabric, which the framework's checkpoints save and resume."""
 
 import weakref
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.integrations.interface import checkpointing
-from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks
-from elaswave.integrations.legacy import step_size
 from elaswave.job import loop_of
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
-from elaswave.script.legacy import corrections
+from elaswave.state.checkpoint import migrate
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 
 
 class TrainingPosition:
-    """Counts the epochs of a `BatchwiseTraining`, and decides at which batch and step size the next one begins."""
+    """Counts the epochs of a `BatchwiseTraining`, and decides at which batch the next one begins."""
 
-    def __init__(self, training: "BatchwiseTraining", checks: LoopChecks, accumulate: int, fallback_seed: int) -> None:
-        """Start at the first epoch, with `accumulate` batches per rank and step, until a checkpoint is resumed."""
+    def __init__(self, training: "BatchwiseTraining", checks: LoopChecks, fallback_seed: int) -> None:
+        """Start at the first epoch, until a checkpoint is resumed."""
         self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
         self._checks = checks
         self._fallback_seed = fallback_seed
-        self.size = step_size.StepSize(accumulate, world)
         self._epochs_begun = 0
         self._resumed_state: dict[str, Any] | None = None
-
-    def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
-        """Return the training loader with the batch size of the run that is resumed; see `StepSize`."""
-        training = self._training
-        return self.size.loader_for(loader, partial(checkpointing.planned_steps_of_run, training.job, training.modules))
 
     def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
         """Return the next epoch's number, and move the loader to a checkpoint's position, or `skipped` batches in.
@@ -51,7 +43,7 @@ class TrainingPosition:
         resumes_within_epoch = saved is not None and skipped > 0
         epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
-        start |= _marks_of(saved)
+        start |= migrate.marks(saved)
         if saved is not None:
             start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
             has_other_parts = training.splits_batches and saved.get("counted", [workers])[0] != workers
@@ -72,14 +64,13 @@ class TrainingPosition:
         return {
             "epochs": self._epochs_begun,
             "counted": [training.data_ranks, training.accumulate],
-            step_size.KEY: self.size.kept,
             **training.loader_epochs.state(),
             **job_state,
             **position,
         }
 
     def resume(self, state: dict[str, Any]) -> None:
-        """Let the next training loop continue from a checkpoint's `state`, with its epoch, step size and trackers."""
+        """Let the next training loop continue from a checkpoint's `state`, with its epoch and trackers."""
         training = self._training
         start_seed.follow(state)
         self._resumed_state = state
@@ -87,19 +78,6 @@ class TrainingPosition:
         training.loader_epochs.resume(state)
         training.reading.resume(state if state["step"] else None)
         training.is_resumed = True
-        workers_now = training.data_ranks
-        workers, accumulation = state.get("counted", (workers_now, training.accumulate))
-        saved_step_size = state.get(step_size.KEY)
-        self.size.resume(state, saved_step_size, workers=workers, accumulation=accumulation, workers_now=workers_now)
         loop = loop_for_kept_models(training.job)
         loop.gradients.resume(state["exponents"])
         loop.reports.trackers.resume(state.get("trackers", {}), logs=role.is_main())
-
-
-def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
-    """Return the entries of a saved state that say which revision of the training rules its run has followed.
-
-    A run without steps has followed no older rules, and gets the entries of the present revision.
-    """
-    marks = corrections.marks(0)
-    return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}

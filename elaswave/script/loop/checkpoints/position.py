@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
-from elaswave.script.legacy import corrections
+from elaswave.state.checkpoint import migrate
 from elaswave.state.rng_resharding import key_of
 
 if TYPE_CHECKING:
@@ -57,9 +57,8 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "place": step._next_batch if step and is_computed else loop.cursor.next_batch,
         "seed": loop.cursor.seed,
         "stream": loop.data.batches.stream and loop.data.batches.stream.bookmarks,
-        **corrections.marks(*loop.cursor.first_epochs),
-        **corrections.data_marks(loop.status.kind),
-        corrections.AVERAGES_KEY: loop.cursor.averages_statistics,
+        **migrate.marks(),
+        **loop.status.kind.marks(),
         **loop.gradients.marks(),
         **loop.kernels.marks(),
     }

@@ -29,14 +29,13 @@ from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import KeptObjects
-from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
-from elaswave.script.legacy.older_runs import check_step_size
 from elaswave.script.loop.checkpoints.last_step import LastStep
 from elaswave.script.loop.checkpoints.refusals import LateRefusal
 from elaswave.script.loop.checkpoints.state import inherit_script_state
+from elaswave.script.loop.kind import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
 from elaswave.script.replay.verification import read_reference
 from elaswave.state import state_copies
-from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint import folders, kept_file, migrate
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
@@ -152,7 +151,6 @@ def start_training(loop: "Loop") -> int:
         is_reviewed=loop.checks.rechecks.referee.going_back.search is not None,
     )
     loop.checkpointing.loaded_state = state
-    check_step_size(loop.member, loop.data, state, loop.status.kind.world_size, informs_user=loop.workers.is_first)
     loop.status.is_initial_worker = True
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
         loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
@@ -411,7 +409,7 @@ class StateSaver:
         this_worker.has_resumed = origin is not None or (member.training_index > 0 and this_worker.has_resumed)
         if origin is None:
             return None
-        state = self._read(origin, readers)
+        state = migrate.loop_state(self._read(origin, readers))
         manifest = read_manifest(origin)
         state["next_step"] = None if is_reviewed else read_reference(origin)  # a review compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")

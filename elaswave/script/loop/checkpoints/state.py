@@ -9,16 +9,17 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
-from elaswave.script.legacy import corrections, older_checkpoints, past_faults
-from elaswave.script.legacy.past_faults import Trait
-from elaswave.script.loop.kind import Driver
-from elaswave.script.variables.changes import format_paths, without_paths
+from elaswave.script.variables.changes import format_paths, within, without_paths
+from elaswave.script.variables.own_values import as_bytes, as_tensor, values_of
+from elaswave.state.checkpoint import migrate
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
@@ -35,7 +36,6 @@ INHERITED = (
     "next_step",
     "ranks",
     "of_first_rank",
-    "framework_ranks",
     "lacks_variables",
     "of_main",
     "written",
@@ -59,9 +59,8 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "before": loop.cursor.steps_before,
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
-        **corrections.marks(*loop.cursor.first_epochs),
-        **corrections.data_marks(loop.status.kind),
-        corrections.AVERAGES_KEY: loop.cursor.averages_statistics,
+        **migrate.marks(),
+        **loop.status.kind.marks(),
         **loop.gradients.marks(),
         **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,
@@ -78,56 +77,27 @@ def state_of(loop: "Loop") -> dict[str, Any]:
 
 
 def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
-    """Move the loop to the step, seeds and next batch of a saved state, and adopt its compatibility settings."""
+    """Move the loop to the step, seeds and next batch of a saved state, and adopt its numerics."""
     seed, script_seed = state.get("seed", (loop.member.config.training.seed, loop.cursor.script_seed))
     loop.move_to(
         state["step"], seed=seed, script_seed=script_seed, steps_before=state["before"], next_batch=state.get("place")
     )
-    adopt_corrections(loop, state)
+    adopt_marks(loop, state)
     if loop.cursor.next_batch is not None:  # before the script's values arrive, which have what that call has changed
         loop.data.batches.begin_epoch(loop.cursor.next_batch[0])
 
 
-def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
-    """Adopt a checkpoint's backward-compatibility settings: numerics, attention kernel, data order, norm statistics.
-
-    So a run that an earlier release has begun continues with the same bits. The first worker warns of what has been
-    corrected since that release.
-    """
+def adopt_marks(loop: "Loop", saved: Mapping[str, Any]) -> None:
+    """Adopt the numerics and the attention kernel of a saved state or position, and warn if it was migrated."""
     loop.gradients.adopt_marks(saved)
     loop.kernels.adopt_marks(saved)
-    loop.collectives.were_imitated = corrections.had_imitated_collectives(saved, has_real_ranks=bool(loop.ranks.whole))
-    loop.move_to(
-        loop.member.step,
-        first_corrected_epoch=corrections.first_corrected_epoch(saved),
-        first_set_epoch=corrections.first_corrected_epoch(saved, corrections.SET_EPOCH_KEY),
-        first_epoch_by_shards=corrections.first_corrected_epoch(saved, corrections.SHARDS_KEY),
-    )
-    if (averages := corrections.averages_statistics(saved)) != loop.cursor.averages_statistics:
-        loop.move_to(loop.member.step, averages_statistics=averages)
-        loop.boundaries.entry.sort_buffers()
-    if loop.workers.is_first and (
-        notice := loop.adapter.corrections.notice_for(saved, loop.status.kind, has_zero=loop.adapter.has_zero)
-    ):
-        worker_log.warning(notice)
-    if loop.workers.is_first and (notice := past_faults.notice_for(corrections.revision_of(saved), _traits_of(loop))):
-        worker_log.warning(notice)
-
-
-def _traits_of(loop: "Loop") -> list[Trait]:
-    """Return which kinds of run this is, to choose the corrected faults that a resumed run is warned of."""
-    has_ranks = loop.status.kind.world_size > 1
-    applies = {
-        Trait.FRAMEWORK: has_ranks,
-        Trait.SCRIPT_LOOP: has_ranks and loop.status.kind.driver is Driver.PREPARED_LOADER,
-        Trait.SHARDED: not loop.engine.computes_alone,
-    }
-    return [trait for trait in Trait if applies[trait]]
+    if loop.workers.is_first and (warning := migrate.loop_warning(saved, loop.status.kind.world_size)):
+        worker_log.warning(warning)
 
 
 def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     """Continue with what `state_of` has returned. Older checkpoints lack some keys."""
-    choose_denormals(loop.member, Denormals(state.get("denormals", Denormals.KEEP)))
+    choose_denormals(loop.member, Denormals(state["denormals"]))
     adopt_position(loop, state)
     loop.checkpointing.older_batches_per_step = state.get("per_step", 0)
     loop.kept.load_extra_state(state.get("beside"))
@@ -182,6 +152,8 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     `checkpoint` has at least the entries about the script; `restore_script_state` sets the variables.
     """
     inherited = {name: checkpoint.get(name) for name in INHERITED}
+    if of_ranks := migrate.variables_by_rank(checkpoint, _variables_within):
+        inherited["ranks"] = loop.status.kind.world_size, of_ranks
     loop.checkpointing.inherited_script_state = inherited
     loop.script.changes.skipped_paths.update(inherited["skipped_paths"] or ())
     loop.replayed.verification.reference = inherited["next_step"]
@@ -192,6 +164,13 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     loop.replay.inherit(inherited)
     if loop.replay.has_inherited:
         loop.replayed.inspector.causes |= Counter(inherited["causes"] or {})
+
+
+def _variables_within(encoded: torch.Tensor, paths: set[str]) -> torch.Tensor:
+    """Return those of a rank's encoded variables that lie within some paths."""
+    values = values_of(as_bytes(encoded))
+    values.records = {path: values.records[path] for path in within(values.records, paths)}
+    return as_tensor(values.encode())
 
 
 def restore_script_state(loop: "Loop") -> None:
@@ -217,8 +196,6 @@ def restore_script_state(loop: "Loop") -> None:
     if (paths := inherited.get("of_first_rank")) and loop.is_main:
         worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
     size, of_ranks = inherited.get("ranks") or (0, {})
-    if older := inherited.get("framework_ranks"):
-        size, of_ranks = loop.status.kind.world_size, older_checkpoints.variables_by_rank(*older)
     if of_ranks and size in (loop.ranks.size, loop.ranks.sharded.size):
         loop.ranks.snapshots.for_checkpoint = _by_view_rank(loop, of_ranks) if size == loop.ranks.size else of_ranks
         if size == loop.ranks.size or loop.ranks.sharded.are_complete:  # otherwise when the missing ranks have come

@@ -18,11 +18,9 @@ from elaswave.state.placeholders import is_sharded
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
 UNEVEN_LANES = (
     "the stream is read in lanes, each of which starts over by itself, and {imbalance}. Samples of shorter lanes are "
-    "repeated before those of longer ones have come once, so the training may skip some. {remedy}; "
-    "see docs/loop.md#streams"
+    "repeated before those of longer ones have come once, so the training may skip some. Give all lanes equally "
+    "many samples, or leave out steps= and write one loop for each pass; see docs/loop.md#streams"
 )
-EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write one loop for each pass"
-NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"
 BUFFERS_OF_FIRST = "broadcast_buffers=False has no effect: after each step, every rank has the buffers of rank 0"
 ONE_OF_ACCUMULATED = (
     "forward() changes the buffer {} in every batch, but a step keeps only the change by the first of rank 0's "
@@ -80,8 +78,7 @@ class Hints:
         """Warn if a stream is read in lanes (groups of its shards) of unequal length, so that some samples repeat."""
         stream = batches.stream
         if isinstance(stream, ShardedStream) and stream.imbalance:
-            remedy = EVEN_LANES if self._is_for_script else NEW_RUN
-            self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance, remedy=remedy))
+            self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance))
 
     def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
         """Warn if a step has so many batches that compact gradient sums keep too few bits."""

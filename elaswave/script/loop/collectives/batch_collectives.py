@@ -70,7 +70,6 @@ class BatchCollectives:
     Attributes:
         round_size: the number of ranks in these collectives, once all workers know that batches call any; 0 before.
             The calls say it, not `LoopKind`, as a loop over `job.steps` may call a framework's collectives, too.
-        were_imitated: the release that has written the checkpoint of this run only imitated these collectives.
         has_called: the present batch has called a collective.
         has_guessed: a batch of the present pass has got a guess.
     """
@@ -83,7 +82,6 @@ class BatchCollectives:
         """
         self._loop = loop
         self.round_size = 0
-        self.were_imitated = False
         self.has_called = False
         self.has_guessed = False
         self._are_of_script = False  # the script's own code calls collectives, and may keep their results

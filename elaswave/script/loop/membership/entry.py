@@ -23,7 +23,6 @@ from elaswave.script.data.generators import script_variables
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import generators_of
-from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.buffers.buffers import AccumulationIndex, Buffers
 from elaswave.script.loop.checkpoints import saver, state
 from elaswave.script.loop.checkpoints.position import Position, position_for_script
@@ -110,11 +109,11 @@ class LoopEntry:
     def sort_buffers(self) -> None:
         """Create the loop's `Buffers`, which decide how module buffers are combined over a step's batches.
 
-        Under a framework, norm statistics follow rank 0 as with DDP, unless an earlier release has begun the run.
+        Under a framework, norm statistics follow rank 0 as with DDP.
         """
         loop = self._loop
         kept = loop.kept
-        averages = loop.status.kind.driver is Driver.JOB_STEPS or loop.cursor.averages_statistics
+        averages = loop.status.kind.driver is Driver.JOB_STEPS
         turn_of = None if averages else self._turn_of_first_rank
         loop.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters(), turn_of)
         loop.checks.comparison.begin_loop(loop.buffers)
@@ -140,9 +139,9 @@ class LoopEntry:
             loop.data.request.batches_per_step,
             ends_with_data=loop.data.request.steps is None,
             keeps_loader_order=loader is loop.status.kind.loader,
-            reordered=lambda epoch: loop.status.kind.order_in(epoch, loop.cursor, loop.data.seed),
-            dataset_epoch=lambda epoch: loop.status.kind.dataset_epoch_in(epoch, loop.cursor, loop.data.batches),
-            streams_of_ranks=lambda epoch: loop.status.kind.streams_in(epoch, loop.cursor, loop.data.batches),
+            reordered=lambda epoch: loop.status.kind.order_for(loop.data.seed),
+            dataset_epoch=lambda epoch: loop.status.kind.dataset_epoch_in(epoch, loop.data.batches),
+            streams_of_ranks=lambda epoch: loop.status.kind.for_loader(loader).streams_of_ranks,
             as_rank=kind.as_rank,
             stream_as_rank=kind.as_rank if kind.loads_by_rank else nullcontext,
         )
@@ -256,8 +255,6 @@ class LoopEntry:
             "before": loop.cursor.steps_before,
             "step": loop.member.step,
             "seeds": [loop.cursor.seed, loop.cursor.script_seed],
-            SET_EPOCH_KEY: loop.cursor.first_set_epoch,
-            SHARDS_KEY: loop.cursor.first_epoch_by_shards,
             "older": loop.replay.encode(older_values),
         }
 
@@ -282,9 +279,7 @@ class LoopEntry:
         if loop.status.is_initial_worker and position is None:
             loop.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step
-        loop.move_to(
-            last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0, first_epoch_by_shards=0
-        )
+        loop.move_to(last_trained, steps_before=last_trained)
         if loop.workers.loop_index < loop.status.index:
             loop.workers.loop_index = loop.status.index
             loop.engine.share_newly_kept()
@@ -292,7 +287,7 @@ class LoopEntry:
             self._compare_streams(position)
         if position is not None:
             loop.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", loop.cursor.seed))
-            state.adopt_corrections(loop, position)
+            state.adopt_marks(loop, position)
             loop.data.batches.resume(position)
         exponents = position.get("exponents") if position is not None else self._loaded_scales
         if exponents is not None and loop.gradients.fits(exponents):

@@ -246,12 +246,12 @@ def test_the_batches_before_a_resumed_step_are_not_kept():
     assert batches.get((0, 102 - 15))[0].tolist() == expected
 
 
-def test_a_run_that_has_begun_with_lanes_keeps_them_also_with_another_seed():
+def test_a_framework_that_has_begun_with_lanes_goes_on_in_its_loaders_order():
     loader = DataLoader(in_files(8, 2), 2)
     batches = Batches(loader, 7, ahead, 2, keeps_loader_order=True)
     batches.resume({"stream": {}})
     batches.reseed(8)
-    assert [batches.get((0, number))["a"][0].item() for number in range(4)] == [0, 8, 2, 8]
+    assert [batches.get((0, number))["a"][0].item() for number in range(4)] == [0, 2, 4, 6]
 
 
 @pytest.mark.parametrize(

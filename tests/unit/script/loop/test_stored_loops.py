@@ -19,8 +19,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
-from elaswave.script.legacy import older_checkpoints
+from elaswave.script.variables import objects
 from elaswave.state import states
+from elaswave.state.checkpoint import migrate
 
 
 @pytest.fixture(autouse=True)
@@ -210,7 +211,9 @@ def test_a_checkpoint_without_a_journal_makes_the_objects_that_the_script_lacks(
     variables = parts(*(["attribute", name, {"object": [f"script.{name}"]}] for name in made))
     listing = [(f"script.{name}", kind, False, parts(change)) for name, (kind, change) in made.items()]
     script = SimpleNamespace()
-    older_checkpoints.restore([[("script", ["there"], False, variables), *listing], []], {"script": script}, tells=True)
+    access = migrate.Access(objects.attributes_of, objects.set_attribute, objects.set_entries)
+    stored = [[("script", ["there"], False, variables), *listing], []]
+    assert not migrate.restore_variables(stored, {"script": script}, access)
     assert (script.sums.tolist(), script.sums.dtype, script.counts.tolist()) == ([1, 1], torch.float64, [3, 3])
     assert (script.last, script.last.maxlen, script.seen["a"], script.seen["b"]) == (deque([4, 5]), 2, 6, [])
     assert (script.head(7), script.head.training) == (7, False)

@@ -1,0 +1,267 @@
+"""Brings what earlier releases have stored into today's form. No other module knows an old format.
+
+A run goes on from its step with its weights, its optimizer and its place in the data, and with today's results.
+
+To add a step, write a function that changes the stored values in place, and list it in `MANIFEST_STEPS` or
+`STATE_STEPS`. A step runs for every checkpoint, so it tests for what it converts: a missing key, or a revision below
+`REVISION`. Raise `REVISION` in a release that changes a format or corrects a result.
+
+Commands that start without torch read manifests, so torch is imported where it is used.
+"""
+
+import ast
+import gzip
+import json
+import re
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+REVISION_KEY = "rules"  # in a manifest, a loop's state, and a position
+REVISION = 18
+REVISION_0_6 = 17
+FIRST_WITH_WORLD = 2  # earlier revisions showed scripts a world size of 1
+FIRST_WITH_SHARDS = 12  # in earlier ones, a framework's ranks took turns in all of a stream
+
+Stored = dict[str, Any]
+
+# -- the warning -----------------------------------------------------------------------------------------------
+
+DIFFERS = (
+    "the checkpoint is of an earlier release; where a result was corrected since, this run differs from here on"
+    "{remedies}. See docs/upgrading.md"
+)
+UNDIVIDED = "if the script divides its batch size or accumulation by the world size, give it the undivided ones"
+
+
+def marks(saved: Mapping[str, Any] | None = None) -> dict[str, int]:
+    """Return the entry that says by which rules a run has trained: today's, or those of a `saved` run with steps."""
+    return {REVISION_KEY: saved.get(REVISION_KEY, 0) if saved and saved["step"] else REVISION}
+
+
+def loop_warning(saved: Mapping[str, Any], world_size: int) -> str:
+    """Return the warning for a loop that goes on from this state or position; empty if it is of this release."""
+    revision = saved.get(REVISION_KEY, 0)
+    return _warning(revision, [UNDIVIDED] if revision < FIRST_WITH_WORLD and world_size > 1 else [])
+
+
+def _warning(revision: int, remedies: Sequence[str]) -> str:
+    return DIFFERS.format(remedies="".join(f"; {remedy}" for remedy in remedies)) if revision < REVISION else ""
+
+
+# -- manifests -------------------------------------------------------------------------------------------------
+
+
+def _add_revision(values: Stored) -> None:
+    """Add the revision to a manifest from before 0.7.0. Only that of a pipeline of 0.6.0 names its release."""
+    values.setdefault(REVISION_KEY, REVISION_0_6 if values.get("release") else 0)
+
+
+MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (_add_revision,)
+
+
+def manifest(values: Stored) -> Stored:
+    """Return the values of a manifest's file in today's form."""
+    for step in MANIFEST_STEPS:
+        step(values)
+    return values
+
+
+# -- the state of a loop ---------------------------------------------------------------------------------------
+
+
+def _add_denormals(state: Stored) -> None:
+    """Say that denormals are kept, as in all runs from before that setting."""
+    state.setdefault("denormals", "keep")
+
+
+def _index_journal(state: Stored) -> None:
+    """Give an index to a journal that is only a gzip file: one block, and no steps that may be skipped."""
+    lines = state.get("journal")
+    if lines is not None and state.get("journal_index") is None:
+        count = gzip.decompress(lines.numpy().tobytes()).count(b"\n")
+        state["journal_index"] = {"count": count, "blocks": [(0, count, len(lines))], "skipped": lines[:0], "skips": []}
+
+
+STATE_STEPS: tuple[Callable[[Stored], None], ...] = (_add_denormals, _index_journal)
+
+
+def loop_state(state: Stored) -> Stored:
+    """Return the state in a loop's checkpoint in today's form."""
+    for step in STATE_STEPS:
+        step(state)
+    return state
+
+
+def has_outdated_bookmarks(saved: Mapping[str, Any], *, is_by_ranks: bool) -> bool:
+    """Return whether a framework's stream was read in a way that is gone, so that it must be read up to its place.
+
+    It was read in lanes, or undivided although `is_by_ranks` says that each rank has its own shards.
+    """
+    was_undivided = saved.get(REVISION_KEY, 0) < FIRST_WITH_SHARDS or saved.get("shards_from", 0) > 0
+    return isinstance(saved.get("stream"), Mapping) or (is_by_ranks and was_undivided)
+
+
+def variables_by_rank(state: Mapping[str, Any], select: Callable[[Any, set[str]], Any]) -> dict[int, Any]:
+    """Return the encoded variables by rank that a state has under the key `framework_ranks`, if any.
+
+    That entry has the paths that are the own of all ranks, those of some, and for each rank its number and variables.
+    The other variables may be outdated there, so `select` returns of encoded variables only those within some paths.
+    A job that has shrunk may have had any ranks, but a resumed one counts from 0.
+    """
+    of_all, of_some, parts = state.get("framework_ranks") or ((), (), ())
+    in_order = sorted(parts, key=lambda part: part[0])
+    return {rank: select(data, {*of_all, *of_some}) for rank, (_, data, *_) in enumerate(in_order)}
+
+
+# -- a script's variables in a checkpoint without a journal ----------------------------------------------------
+# Such a checkpoint lists objects: the path to each, what it takes to make one, whether the script had made it anew, and
+# the parts that had changed. A part refers to another object by its path.
+
+STEP = re.compile(r"\.?(\w+)|'s (\w+)|\[((?:'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|[^\]'\"])*)\]")
+OF_MODULES = ("_parameters", "_buffers", "_modules")
+
+
+class Access(NamedTuple):
+    """The functions that read and change a script's objects without running their code."""
+
+    attributes_of: Callable[[Any], Mapping[str, Any]]
+    set_attribute: Callable[[Any, str, Any], object]
+    set_entries: Callable[[Any, Any], object]
+
+
+def restore_variables(stored: Sequence[Any], roots: Mapping[str, Any], access: Access) -> list[str]:
+    """Set the script's objects to the values in `stored`, and return the paths of those that can't be set."""
+    from elaswave.state import states
+
+    listing = stored[0]
+    lacking = list(stored[1])
+    by_path = dict[str, Any]()
+    for path, kind, is_renewed, _ in listing:
+        try:
+            by_path[path] = _present_or_new(roots, path, kind, access, is_renewed=is_renewed)
+        except Exception:  # the script may have lost a class since, and its classes may raise anything
+            lacking.append(path)
+    parts = [(path, text, tensors) for path, *_, held in listing if path in by_path for text, tensors in held]
+    for is_entry in (False, True):  # the hash of an entry may need its attributes
+        for path, text, tensors in parts:
+            try:
+                how, name, value = states.unpack(json.loads(text), [*tensors])
+                if (how in ("key", "items", "order")) == is_entry:
+                    value = value if how in ("state", "values") else _read(value, by_path)
+                    _put(by_path[path], how, name, value, access)
+            except Exception:
+                lacking.append(path)
+    return lacking
+
+
+def _follow(roots: Mapping[str, Any], path: str, access: Access) -> Any:
+    """Return the object that a stored path leads to in this process."""
+    root = max((name for name in roots if path.startswith(name)), key=len)
+    thing = roots[root]
+    for attribute, cell, key in STEP.findall(path[len(root) :]):
+        if key:
+            key = ast.literal_eval(key)
+            by_position = not isinstance(thing, Mapping) or key not in thing
+            thing = [*(thing.items() if isinstance(thing, Mapping) else thing)][key] if by_position else thing[key]
+        else:
+            held = access.attributes_of(thing)
+            thing = held[attribute or cell] if (attribute or cell) in held else getattr(thing, attribute)
+    return thing
+
+
+def _present_or_new(
+    roots: Mapping[str, Any], path: str, kind: Sequence[Any], access: Access, *, is_renewed: bool
+) -> Any:
+    """Return this process's object at a path if it fits `kind` and wasn't made anew; otherwise a new, empty one."""
+    if kind[0] == "there":  # a module, a running function, or what is defined in one
+        return _follow(roots, path, access)
+    new = _new(*kind)
+    try:
+        present = _follow(roots, path, access)
+    except (LookupError, AttributeError, TypeError, ValueError):
+        return new
+    fits = type(present) is type(new)
+    if fits and kind[0] in ("Tensor", "Parameter", "array"):
+        fits = present.shape == new.shape and present.dtype == new.dtype
+    return present if fits and not is_renewed else new
+
+
+def _named(module: str, name: str) -> Any:
+    """Return a class or function by its name, from a module that is imported already."""
+    return attrgetter(name)(sys.modules[module])
+
+
+def _new(kind: str, *body: Any) -> Any:
+    """Make an empty object of a stored kind; for the kind "code", return the named class or function itself."""
+    import numpy as np
+    import torch
+    from torch import nn
+
+    if kind in ("Tensor", "Parameter"):  # `body` has the dtype, the shape and the device
+        tensor = torch.zeros(body[1], dtype=getattr(torch, body[0]), device=body[2])
+        return tensor if kind == "Tensor" else nn.Parameter(tensor, requires_grad=tensor.is_floating_point())
+    if kind == "array":  # `body` has the dtype and the shape
+        return np.zeros(body[1], body[0])
+    if kind == "deque":
+        return deque(maxlen=body[0])
+    named = _named(*body)
+    if kind == "code":
+        return named
+    if kind == "defaultdict":
+        return defaultdict(named)
+    made_by = {np.random.Generator: np.random.default_rng, np.random.RandomState: np.random.RandomState}
+    instance = made_by[named]() if named in made_by else named.__new__(named)
+    if isinstance(instance, nn.Module):
+        nn.Module.__init__(instance)
+    return instance
+
+
+def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
+    """Decode a stored value, in which references to objects are paths of `by_path`."""
+    import torch
+
+    if isinstance(value, torch.Tensor):  # entries of a list that are all numbers
+        return value.tolist()
+    if isinstance(value, list):
+        return [_read(part, by_path) for part in value]
+    if not isinstance(value, dict):
+        return value
+    ((kind, body),) = value.items()
+    if kind == "object":
+        return by_path[body[0]]
+    if kind == "tuple":  # `body` has the module and name of the class, and then the items
+        make = _named(*body[:2])
+        parts = _read(body[2], by_path)
+        return make(*parts) if hasattr(make, "_fields") else make(parts)
+    return frozenset(_read(body, by_path)) if kind == "frozenset" else _named(*body)
+
+
+def _put(thing: Any, how: str, name: Any, value: Any, access: Access) -> None:
+    """Set one stored part of an object; `how` tells which kind of part it is."""
+    import torch
+
+    from elaswave.state import rng_resharding
+
+    if how in ("variable", "attribute", "cell"):
+        access.set_attribute(thing, name, value)
+    elif how in OF_MODULES:
+        vars(thing)[how][name] = value
+    elif how == "options":
+        vars(thing).update(value)
+    elif how == "key":
+        thing[name] = value
+    elif how == "order":
+        access.set_entries(thing, {key: thing[key] for key in value if key in thing})
+    elif how == "items":
+        access.set_entries(thing, dict(value) if isinstance(thing, dict) else value)
+    elif how == "values":
+        (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = value
+    elif how == "requires_grad":
+        thing.requires_grad_(value)
+    elif isinstance(thing, rng_resharding.GENERATOR_TYPES):
+        rng_resharding.set_state(thing, value)
+    else:
+        thing.load_state_dict(value)
