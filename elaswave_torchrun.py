@@ -17,7 +17,7 @@ def get_handler() -> Callable[[Any], Any]:
     named = re.search(r"--rdzv[-_]backend[= ](\S+)", " ".join(sys.argv))
     if (named[1] if named else os.environ.get("PET_RDZV_BACKEND")) == "elaswave":
         _wrap_torch_backends()
-    return partial(_create_handler, "elaswave.launch.agent.rendezvous")
+    return partial(_create_handler, "elaswave.launch.agent.handler_factory")
 
 
 def _wrap_torch_backends() -> None:

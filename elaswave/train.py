@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from elaswave.base.log import log
-from elaswave.launch import bootstrap
+from elaswave.launch import start
 
 if TYPE_CHECKING:
     from elaswave.config import Config
@@ -19,7 +19,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     The status is 0 when done, 65 if a restart would not help, and 66 if this worker is no longer a member.
     """
-    bootstrap.start()  # before torch is imported
+    start.start()  # before torch is imported
     from elaswave.errors import ElasWaveError
     from elaswave.launch.worker import exit_report
     from elaswave.launch.worker.exit_report import exit_status_of

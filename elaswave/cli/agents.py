@@ -186,7 +186,7 @@ def torchrun_words(job: JobSpec, index: int) -> list[str]:
 
 def agent_command(job: JobSpec, index: int) -> list[str]:
     """Return the command line of the agent with this index, within its emulated host if the job has such hosts."""
-    command = [sys.executable, "-m", "elaswave.launch.bootstrap", *torchrun_words(job, index)]
+    command = [sys.executable, "-m", "elaswave.launch.start", *torchrun_words(job, index)]
     return command if job.hosts is None else job.hosts.command(index % job.hosts.router.hosts, command)
 
 

@@ -296,7 +296,7 @@ def _start(
             forked := server.fork(["-m", *command], environment, output, output, nothing.fileno())
         ):
             return forked
-        words = [sys.executable, "-m", bootstrap.__name__, *command]
+        words = [sys.executable, "-m", "elaswave.launch.start", *command]
         return subprocess.Popen(words, env=environment, stdin=nothing, stdout=file, stderr=file, start_new_session=True)
 
 

@@ -2,22 +2,18 @@
 
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
+from elaswave.communicator.channel import Channel
 from elaswave.communicator.inbox import PendingMessage
 from elaswave.communicator.link import Transfer, address_of
-from elaswave.communicator.small_collectives import checked
+from elaswave.communicator.small_collectives import checked, exchange_notes
 from elaswave.communicator.spans import add, byte_spans, equal_spans, gather, pieces, scatter, size_of
-
-if TYPE_CHECKING:
-    from elaswave.communicator.group import Group
-
 
 ADDRESS_BYTES = 8
 PIECE_BYTES = 1 << 20
@@ -27,28 +23,12 @@ ROUND_BYTES = 4 << 20  # total size of one piece of every member
 ALIGN_BYTES = 64
 
 
-def wait(group: "Group", handles: Iterable[PendingMessage]) -> None:
-    """Wait until all these sends and receives are complete; raises PeerLost if a newer view interrupts."""
-    pending = list(handles)
-
-    def done() -> bool:
-        while pending and pending[-1].done:
-            pending.pop()
-        return not pending
-
-    group.communicator.wait(
-        done,
-        what=lambda: f"{len(pending)} messages in group {group.name}",
-        needs=lambda: [handle.peer for handle in pending if not handle.done],
-    )
-
-
-def _other_ranks(group: "Group") -> list[int]:
+def _other_ranks(group: Channel) -> list[int]:
     """Return the other ranks, starting after this one, so that not all send to the same member at once."""
     return [(group.rank + i) % group.size for i in range(1, group.size)]
 
 
-def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
+def broadcast(group: Channel, data: np.ndarray, src: int) -> None:
     """Send `data` from member `src` to all others. In a large group it follows the tree, whose links exist."""
     tag = group.next_tag()
     communicator = group.communicator
@@ -58,12 +38,12 @@ def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
     else:
         sender, receivers = (None, _other_ranks(group)) if group.rank == src else (src, [])
     if sender is not None:
-        wait(group, [communicator.inbox.post(group.key(sender, tag), data)])
-    wait(group, [communicator.outbox.start(group.key(rank, tag), data) for rank in receivers])
+        group.wait([communicator.inbox.post(group.key(sender, tag), data)])
+    group.wait([communicator.outbox.start(group.key(rank, tag), data) for rank in receivers])
 
 
 def reduce_scatter(
-    group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray], dtype: torch.dtype
+    group: Channel, source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray], dtype: torch.dtype
 ) -> None:
     """Sum this member's spans of `source` over all members into `out`.
 
@@ -81,7 +61,7 @@ def reduce_scatter(
     exchange.finish()
 
 
-def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
+def all_gather(group: Channel, source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
     """Gather all members' parts into `out`, with every member sending its part to all others.
 
     `byte_ranges` has, by rank, the byte ranges of `out` that a member's part fills. They are received in place.
@@ -101,10 +81,10 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges:
             sending += [communicator.outbox.start(group.key(rank, tag), part) for rank in _other_ranks(group)]
             out[start:stop] = part
             offset += stop - start
-    wait(group, [*receiving, *sending])
+    group.wait([*receiving, *sending])
 
 
-def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
+def all_gather_in_ring(group: Channel, source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
     """Gather all members' parts into `out`, with every member passing the parts on to the next one.
 
     That sends as many bytes as `all_gather`, over two links.
@@ -118,10 +98,10 @@ def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, byte
     parts = [[out[start:stop] for start, stop in byte_ranges[group.rank - hops].tolist()] for hops in range(group.size)]
     receiving = [[communicator.inbox.post(previous, span) for span in part] for part in parts[1:]]
     for part, next_part in zip(parts[:-1], receiving, strict=True):
-        wait(group, [*(communicator.outbox.start(following, span) for span in part), *next_part])
+        group.wait([*(communicator.outbox.start(following, span) for span in part), *next_part])
 
 
-def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+def all_reduce_large(group: Channel, source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
     """Sum a large tensor over all members into `out`, through sockets.
 
     Every member sums a slice in pieces, and sends each piece of the sum while the next one arrives.
@@ -148,10 +128,10 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
         add(exchange.take(number), summed, dtype)
         sending.extend(communicator.outbox.start(group.key(rank, tag), summed) for rank in _other_ranks(group))
     exchange.finish()
-    wait(group, [*receiving, *sending])
+    group.wait([*receiving, *sending])
 
 
-def _piece_bytes(group: "Group") -> int:
+def _piece_bytes(group: Channel) -> int:
     """Return the piece size, which is the same on all members; one piece of every member fits into the cache."""
     return min(PIECE_BYTES, ROUND_BYTES // (group.size * ALIGN_BYTES) * ALIGN_BYTES)
 
@@ -165,7 +145,7 @@ class PieceExchange:
     """
 
     def __init__(
-        self, group: "Group", source: np.ndarray, runs: Sequence[Sequence[np.ndarray]], out: np.ndarray
+        self, group: Channel, source: np.ndarray, runs: Sequence[Sequence[np.ndarray]], out: np.ndarray
     ) -> None:
         """Post the first receives, and send the first pieces.
 
@@ -197,7 +177,7 @@ class PieceExchange:
             self._post(number - 1 + BUFFERS_PER_MEMBER)  # reuses the buffers of the previous piece
         self._send(number + PIECES_AHEAD)
         handles, parts = self._posted.popleft()
-        wait(self._group, handles)
+        self._group.wait(handles)
         local_piece = piece_of(self._source, self._local_runs[number])
         parts.insert(self._group.rank, local_piece.copy() if self._is_overwritten else local_piece)
         return parts
@@ -206,7 +186,7 @@ class PieceExchange:
         """Send the pieces that members with larger shares still need, and wait for all sends."""
         for number in range(len(self._local_runs) + PIECES_AHEAD, max(map(len, self._runs))):
             self._send(number)
-        wait(self._group, self._sending)
+        self._group.wait(self._sending)
 
     def _post(self, number: int) -> None:
         """Begin to receive all peers' values of piece `number` of this member's share, into reused buffers."""
@@ -249,7 +229,7 @@ Addresses = Mapping[str, int]  # by worker id, the address of its tensor in its 
 
 
 @contextmanager
-def opened_for_reading(group: "Group", address: int) -> Iterator[Addresses]:
+def opened_for_reading(group: Channel, address: int) -> Iterator[Addresses]:
     """Let all members read this one's tensor at `address` until all have left the block; yields their addresses.
 
     The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
@@ -261,19 +241,21 @@ def opened_for_reading(group: "Group", address: int) -> Iterator[Addresses]:
         meet(group)
 
 
-def meet(group: "Group", number: int = 0) -> list[int]:
+def meet(group: Channel, number: int = 0) -> list[int]:
     """Run a barrier in which each member passes a number, and return the numbers of the others."""
-    notes = group.exchange_notes(number.to_bytes(ADDRESS_BYTES), group.peer_ranks, group.peer_ranks)
+    notes = exchange_notes(
+        group, group.next_tag(), number.to_bytes(ADDRESS_BYTES), receivers=group.peer_ranks, senders=group.peer_ranks
+    )
     return [int.from_bytes(checked(group, note, ADDRESS_BYTES)) for note in notes]
 
 
-def _exchange_addresses(group: "Group", address: int) -> Addresses:
+def _exchange_addresses(group: Channel, address: int) -> Addresses:
     """Tell all peers a memory address, and return theirs by worker id. This is also a barrier."""
     return dict(zip(group.peers, meet(group, address), strict=True))
 
 
 def reduce_in_place(
-    group: "Group",
+    group: Channel,
     source: np.ndarray,
     addresses: Addresses,
     out: np.ndarray,
@@ -300,7 +282,7 @@ def reduce_in_place(
             offset += size
 
 
-def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+def all_reduce_in_place(group: Channel, source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
     """Sum a tensor over all members into `out`, by reading their memory directly.
 
     Every member sums a slice, and copies those of the others. `out` may be `source`.
@@ -315,7 +297,7 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
         gather_in_place(group, sums, out, byte_ranges)
 
 
-def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, byte_ranges: Sequence[np.ndarray]) -> None:
+def gather_in_place(group: Channel, addresses: Addresses, out: np.ndarray, byte_ranges: Sequence[np.ndarray]) -> None:
     """Copy the peers' parts into `out`, by reading their memory at the `addresses` from `opened_for_reading`.
 
     `byte_ranges` has each member's place in `out`, as (spans, 2) byte offsets.
@@ -359,7 +341,7 @@ class ExposedTensors:
             self.tables.append([*zip(table[::2], table[1::2], strict=True)])
 
 
-def copy_from_member(group: "Group", rank: int, transfers: Sequence[Transfer]) -> None:
+def copy_from_member(group: Channel, rank: int, transfers: Sequence[Transfer]) -> None:
     """Copy pieces of a member's memory; raises PeerLost when that can't be read any more."""
     peer = group.members[rank]
     link = group.communicator.links.get(peer)
@@ -378,5 +360,5 @@ def packed_table_of(tensors: Sequence[torch.Tensor | None]) -> "array[int]":
     return array("Q", chain.from_iterable(table_of(tensors)))
 
 
-def _read(group: "Group", rank: int, address: int, out: np.ndarray) -> None:
+def _read(group: Channel, rank: int, address: int, out: np.ndarray) -> None:
     copy_from_member(group, rank, [(address, address_of(out), len(out))])

@@ -24,7 +24,7 @@ import torch
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.device_copies import record_event
 from elaswave.communicator.backstop import Backstop
-from elaswave.communicator.dynamic import REPORT_S, Communicator
+from elaswave.communicator.mesh import REPORT_S, Mesh
 
 POLL_S = 0.05  # longest time until a guard hears of a link that the main thread has closed
 
@@ -66,7 +66,7 @@ class Guard:
         last_finished: an event that completes with the newest operation; None before the first.
     """
 
-    def __init__(self, group: Guarded, communicator: Communicator, predecessor: str) -> None:
+    def __init__(self, group: Guarded, communicator: Mesh, predecessor: str) -> None:
         """Prepare to watch an NCCL group; `predecessor` is the id of the member to blame if an operation stalls."""
         self._group = group
         self._communicator = communicator

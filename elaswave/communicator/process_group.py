@@ -15,8 +15,9 @@ from torch.distributed import ReduceOp
 from torch.futures import Future
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from elaswave.communicator.channel import TAG_MAX
 from elaswave.communicator.dynamic import Communicator
-from elaswave.communicator.group import TAG_MAX, Group
+from elaswave.communicator.group import Group
 
 Tensors = Sequence[torch.Tensor]
 EXTREMES = ((ReduceOp.MAX, torch.amax), (ReduceOp.MIN, torch.amin))

@@ -2,17 +2,14 @@
 
 import zlib
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
+from elaswave.communicator.channel import Channel
 from elaswave.communicator.link import INLINE_BYTES_MAX, FrameKind, pack
 from elaswave.communicator.spans import add, scatter, size_of
 from elaswave.errors import ProtocolError
-
-if TYPE_CHECKING:
-    from elaswave.communicator.group import Group
 
 YES = bytes([True])
 SIZE_BYTES = 4
@@ -26,7 +23,7 @@ group."""
 
 
 def exchange_notes(
-    group: "Group", tag: int, note: bytes, *, receivers: Sequence[int] = (), senders: Sequence[int] = ()
+    group: Channel, tag: int, note: bytes, *, receivers: Sequence[int] = (), senders: Sequence[int] = ()
 ) -> list[bytes]:
     """Send a byte string (note) to the ranks `receivers`, and return those of the ranks `senders`.
 
@@ -49,7 +46,7 @@ def exchange_notes(
     return notes
 
 
-def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[bytes]:
+def _receive_notes(group: Channel, tag: int, senders: Sequence[int]) -> list[bytes]:
     """Wait for the bytes that `senders` have sent in the round `tag` of a collective; return them in that order."""
     inbox = group.communicator.inbox
     keys = [group.key(rank, tag) for rank in senders]
@@ -81,7 +78,7 @@ def split_head(payload: bytes) -> tuple[bytes, int]:
     return payload[SIZE_BYTES:], max(0, size - HEAD_BYTES)
 
 
-def reduce_bytes(group: "Group", value: bytes, merge: Merge) -> bytes:
+def reduce_bytes(group: Channel, value: bytes, merge: Merge) -> bytes:
     """Merge the members' values on their way up the tree, and return the result on all members.
 
     `merge` gets some values in order of rank, and whether they cover the whole group.
@@ -102,14 +99,14 @@ def reduce_bytes(group: "Group", value: bytes, merge: Merge) -> bytes:
     return value
 
 
-def checked(group: "Group", value: bytes, size: int) -> bytes:
+def checked(group: Channel, value: bytes, size: int) -> bytes:
     """Return a received value; raise ProtocolError unless it has `size` bytes."""
     if len(value) != size:
         raise ProtocolError(f"a member did not send the {size} bytes that group {group.name} expects")
     return value
 
 
-def agree(group: "Group", vote: bool) -> bool:
+def agree(group: Channel, vote: bool) -> bool:
     """Return whether all members vote true. Collective."""
 
     def count(votes: list[bytes], _: bool) -> bytes:
@@ -118,7 +115,7 @@ def agree(group: "Group", vote: bool) -> bool:
     return checked(group, reduce_bytes(group, bytes([vote]), count), len(YES)) == YES
 
 
-def all_reduce_in_order(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+def all_reduce_in_order(group: Channel, source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
     """Sum `source` over all members into `out`, along the tree and in order of rank.
 
     The values are added only once all are together, as a sum of floats depends on its order.
@@ -134,7 +131,7 @@ def all_reduce_in_order(group: "Group", source: np.ndarray, out: np.ndarray, dty
     out.data[:] = checked(group, reduce_bytes(group, source.tobytes(), merge), len(out))
 
 
-def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+def all_reduce_integers(group: Channel, source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
     """Sum integers over all members into `out`, with every subtree adding its own.
 
     They travel compressed, as most are zeros: in a step's vote, each member fills only its own few slots.
@@ -155,7 +152,7 @@ def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dty
     out[:] = unpacked(reduce_bytes(group, zlib.compress(source.data, zlib.Z_BEST_SPEED), merge))
 
 
-def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
+def all_gather(group: Channel, source: np.ndarray, out: np.ndarray, byte_ranges: list[np.ndarray]) -> None:
     """Gather all members' parts into `out` along the tree; `byte_ranges` has each member's byte ranges of `out`."""
     all_byte_ranges = np.concatenate(byte_ranges)
     parts = reduce_bytes(group, source.tobytes(), lambda values, _: b"".join(values))

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from elaswave.communicator.dynamic import NO_GROUP, Communicator
+from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.inbox import Key
+from elaswave.communicator.mesh import NO_GROUP
 from elaswave.communicator.tree import Branches
 from elaswave.errors import ProtocolError
 

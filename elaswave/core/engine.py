@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from elaswave.base.topology import View
-from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.group import Group
 from elaswave.run.event_fields import RecoveryFields
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from elaswave.base.clock import Deadline
 from elaswave.base.profiler import profiled
 from elaswave.base.topology import View, all_on_one_machine, lost_between
-from elaswave.communicator.group import GroupSpec
+from elaswave.communicator.channel import GroupSpec
 from elaswave.core.choice import Choice
 from elaswave.core.collective_backend import gather_rows
 from elaswave.core.joining import patience_for_others_s

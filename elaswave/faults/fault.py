@@ -17,6 +17,9 @@ from elaswave.run import event_fields
 from elaswave.run.event_fields import HarmFields
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
 
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
 if TYPE_CHECKING:  # needs torch, which is imported only where a worker injects a fault into itself
     from elaswave.core.member import Member
 
@@ -409,3 +412,11 @@ def index_refusals(key: str, value: int | None, size: int, noun: str) -> Iterato
 
 def _job_size_text(size: int, noun: str) -> str:
     return f"the job has {size} {noun}" if size > 1 else f"the job has only one of the {noun}"
+
+
+class Target(StrEnum):
+    """Memory in which a bit flips."""
+
+    SHARD = "shard"  # the worker's own part of the optimizer state
+    COPY = "copy"  # a copy of a neighbour's part
+    WEIGHTS = "weights"  # what it computes with

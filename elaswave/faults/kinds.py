@@ -23,7 +23,7 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.errors import LaunchError
-from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, index_refusals
+from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Target, Undo, Victim, Worker, index_refusals
 from elaswave.faults.hosts import find_router
 from elaswave.launch.bootstrap import PARENT_PID
 from elaswave.run.events import StepPart
@@ -121,14 +121,6 @@ class Raise(Fault):
         return Harm(do=fail)
 
 
-class Target(StrEnum):
-    """Memory in which a bit flips."""
-
-    SHARD = "shard"  # the worker's own part of the optimizer state
-    COPY = "copy"  # a copy of a neighbour's part
-    WEIGHTS = "weights"  # what it computes with
-
-
 class Flip(Fault):
     """One bit flips in the memory of the worker."""
 
@@ -142,7 +134,7 @@ class Flip(Fault):
     def in_worker(self, worker: Worker) -> Harm | None:
         from elaswave.faults.bit_flips import flip  # needs torch
 
-        return flip(worker.job, self, worker.name)
+        return flip(worker.job, self.target, self.shard, f"{self.seed} {worker.name}")
 
     def refusals(self) -> Iterator[Refusal]:
         if self.shard is not None and self.target is not Target.COPY:
@@ -219,7 +211,7 @@ class Hog(Outage):
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
         """Start busy processes on the cores of each victim, and return the function that kills them."""
         # `timeit` is the busy loop; `bootstrap` makes it end with this process.
-        command = [sys.executable, "-m", "elaswave.launch.bootstrap", "timeit", f"-n{ENDLESS}", "pass"]
+        command = [sys.executable, "-m", "elaswave.launch.start", "timeit", f"-n{ENDLESS}", "pass"]
         environment = {**os.environ, PARENT_PID: str(os.getpid())}
         started = []
         for victim in victims:

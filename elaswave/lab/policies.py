@@ -21,6 +21,7 @@ from elaswave.engines.pipeline.planner.plan import Plan, Segment, Task, buckets
 from elaswave.engines.pipeline.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
 
+WITH_DVFS = "elaswave with DVFS"
 TITLES = {
     "oobleck": "Oobleck's policy (our version)",
     "recycle": "ReCycle's policy (our version)",

@@ -1,17 +1,10 @@
-"""A worker's first action, before torch is imported: have the kernel kill it when its agent dies.
-
-`python -m elaswave.launch.bootstrap MODULE ARGS...` runs any module that way. When torchrun's agent could not
-be replaced, the process that torchrun started becomes a supervisor here, and its child is the worker.
-"""
+"""What a worker needs before torch is imported: its variables, its exit statuses, and to die with its agent."""
 
 import contextlib
 import ctypes
 import gc
-import importlib
 import os
-import runpy
 import signal
-import sys
 from collections.abc import Iterator, Mapping
 
 EXIT_REFUSED = 65  # the job refused the worker, or the whole job has failed: restarting the worker would not help
@@ -44,18 +37,6 @@ _THREAD_CACHE = "glibc.malloc.tcache_count"
 # The order of a set of strings depends on this seed, and scripts number their labels by `list(set(names))`. A constant
 # is the same on all hosts, and in a run that resumes.
 HASH_SEED = "PYTHONHASHSEED"
-
-
-def start() -> None:
-    """Make this process die with its parent, and turn it into a supervisor if the agent has asked for one.
-
-    Call this in the main thread before importing torch. A supervisor never returns.
-    """
-    die_with_parent()
-    if os.environ.get(SUPERVISE) == "1" and os.environ.get(SUPERVISED) != "1":
-        from elaswave.launch import supervise
-
-        sys.exit(supervise.Supervisor([sys.executable, *sys.orig_argv[1:]]).run())
 
 
 def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> None:
@@ -108,19 +89,6 @@ def without_garbage_collection() -> Iterator[None]:
             gc.enable()
 
 
-def main() -> None:
-    """Run the module that the command line names as `__main__`, in a process that dies with its parent."""
-    if len(sys.argv) < 2:
-        sys.exit("usage: python -m elaswave.launch.bootstrap MODULE [ARGUMENTS]")
-    start()
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # ends an agent without a traceback, until it has workers to tell
-    sys.argv = sys.argv[1:]
-    if package := sys.argv[0].rpartition(".")[0]:
-        with without_garbage_collection(), contextlib.suppress(ImportError):  # which is raised again below
-            importlib.import_module(package)
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-
-
 def worker_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to the environment that a worker inherits; what the user has set stays."""
     added = {} if environment.get(HASH_SEED) else {HASH_SEED: "0"}
@@ -136,7 +104,3 @@ def without_tunable(environment: Mapping[str, str]) -> dict[str, str]:
     if other_tunables := plain.pop(TUNABLES, "").removesuffix(f"{_THREAD_CACHE}=0").rstrip(":"):
         plain[TUNABLES] = other_tunables
     return plain
-
-
-if __name__ == "__main__":
-    main()

@@ -23,5 +23,5 @@ def test_a_worker_that_hangs_with_live_heartbeats_is_replaced(starter: Starter, 
     assert re.search(r"it hangs at \w+\.py:\d+ in \w+: ", death.evidence)
     assert "injector.py" in hung
     assert waiting
-    assert all("has waited for it" in section and "dynamic.py" in section for section in waiting)
+    assert all("has waited for it" in section and "mesh.py" in section for section in waiting)
     assert [recovered.lost for recovered in history.recovered if recovered.lost] == [[2]] * 3

@@ -10,7 +10,8 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.base.clock import Deadline
-from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.group import Group
 from elaswave.communicator.small_collectives import HEAD_BYTES
 from elaswave.errors import PeerLost
 

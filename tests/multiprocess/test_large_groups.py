@@ -9,7 +9,7 @@ import pytest
 import torch
 from support.ranks import Rank, start
 
-from elaswave.communicator import dynamic, tree
+from elaswave.communicator import mesh, tree
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import LaunchError
 from elaswave.integrations.sharding import to_main
@@ -113,7 +113,7 @@ def test_any_two_reach_each_other_whoever_begins(transport):
 
 
 def test_a_member_that_is_awaited_in_a_newer_epoch_hears_of_it_without_a_link(monkeypatch):
-    monkeypatch.setattr(dynamic, "REPORT_S", 0.0)
+    monkeypatch.setattr(mesh, "REPORT_S", 0.0)
     first, last = 0, SIZE - 1
 
     def body(me: Rank):
@@ -146,7 +146,7 @@ def test_a_worker_without_a_file_for_a_link_names_the_limit():
 
 
 def test_the_progress_of_a_leaf_reaches_every_waiting_member_once(monkeypatch):
-    monkeypatch.setattr(dynamic, "REPORT_S", 0.0)
+    monkeypatch.setattr(mesh, "REPORT_S", 0.0)
 
     def body(me: Rank):
         group = me.enter()

@@ -18,8 +18,8 @@ from elaswave.launch import bootstrap
 TIMEOUT_S = 30.0
 CHILD = """
 import os, signal, sys
-from elaswave.launch import bootstrap
-bootstrap.start()
+from elaswave.launch import start
+start.start()
 count = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 sys.stdout.write(f"{os.getpid()} {count} {os.environ['ELASWAVE_WORKER_ID']}\\n"); sys.stdout.flush()
@@ -136,7 +136,7 @@ def test_the_child_dies_with_a_killed_supervisor(tmp_path: Path):
 
 def test_a_parent_that_is_gone_already_is_noticed():
     env = {**os.environ, bootstrap.PARENT_PID: str((1 << 22) + 1)}  # no process has that id
-    code = "from elaswave.launch import bootstrap; bootstrap.start()"
+    code = "from elaswave.launch import start; start.start()"
     done = subprocess.run([sys.executable, "-c", code], env=env, timeout=TIMEOUT_S)
     assert done.returncode == bootstrap.EXIT_ORPHAN
 
@@ -151,7 +151,7 @@ def test_bootstrap_turns_into_a_supervisor_when_told(tmp_path: Path):
     assert [words.split()[1] for words in done.stdout.splitlines()] == ["0", "1"]
 
 
-@pytest.mark.parametrize("module", ["elaswave.launch.supervise", "elaswave.launch.bootstrap"])
+@pytest.mark.parametrize("module", ["elaswave.launch.supervise", "elaswave.launch.start"])
 def test_usage(module: str):
     done = subprocess.run([sys.executable, "-m", module], timeout=TIMEOUT_S, capture_output=True, text=True)
     assert done.returncode != 0

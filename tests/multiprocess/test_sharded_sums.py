@@ -8,7 +8,8 @@ from support.ranks import Rank, start
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.device_copies import finish_reads
-from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.group import Group
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.engines.sharded.gradients.sharded_sums import ParamSlice, ShardedSums

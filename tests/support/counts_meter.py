@@ -14,10 +14,10 @@ from importlib import _bootstrap
 from pathlib import Path
 from types import CodeType, FrameType
 
-from elaswave.communicator import collectives, small_collectives
+from elaswave.communicator import small_collectives
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.group import Group
-from elaswave.communicator.inbox import Inbox, Outbox, Receive
+from elaswave.communicator.inbox import Inbox, Outbox, PendingMessage, Receive
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.engines.deepspeed.training import Training
@@ -86,7 +86,7 @@ class Meter:
             small_collectives.exchange_notes.__code__: self._count_notes,
             Communicator.send_note.__code__: self._count_single_note,
             Outbox.start.__code__: self._count_message,
-            collectives.wait.__code__: self._count_wait,
+            Group.wait.__code__: self._count_wait,
             Member.reach.__code__: self._count_batch,
             Once.begin_stand_in.__code__: self._count_stand_in,
             Recorder.emit.__code__: self._count_replay,
@@ -149,7 +149,9 @@ class Meter:
 
     def _count_wait(self, frame: FrameType) -> None:
         if self._recovery is not None and not self._is_in_note:
-            receives = [handle for handle in frame.f_locals["handles"] if isinstance(handle, Receive)]
+            handles = frame.f_locals["handles"]
+            handles = [handles] if isinstance(handles, PendingMessage) else handles
+            receives = [handle for handle in handles if isinstance(handle, Receive)]
             self._counts["blocking_bytes"] += sum(len(receive.buffer) for receive in receives)
 
     def _count_batch(self, frame: FrameType) -> None:

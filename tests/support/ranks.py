@@ -16,8 +16,9 @@ from typing import Any
 import torch
 
 from elaswave.base.allocation import retain_freed_memory
+from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.dynamic import Communicator
-from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.group import Group
 from elaswave.config import Transport
 
 PR_SET_PDEATHSIG = 1

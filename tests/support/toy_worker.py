@@ -6,10 +6,10 @@ TOY_COMING (tell which ranks are coming, after every message), TOY_PAUSE (member
 processes don't join).
 """
 
-from elaswave.launch import bootstrap
+from elaswave.launch import bootstrap, start
 
 if __name__ == "__main__":
-    bootstrap.start()
+    start.start()
 
 import json
 import os

@@ -6,17 +6,20 @@ import secrets
 import socket
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from elaswave.base import processes
+from elaswave.base.clock import Clock
+from elaswave.base.host_memory import OomKills
 from elaswave.base.life_mutex import DeathWatch
 from elaswave.base.process_watch import ProcessWatch
-from elaswave.control.detector import Evidence
+from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import NodeCore
 from elaswave.control.node.failover import SilentPeer
 from elaswave.control.node.workers import already_connected
 from elaswave.control.protocol import messages as msg
 from elaswave.control.protocol.handshake import WORKER_CONTEXT
+from elaswave.control.protocol.tls import Tls
 from elaswave.control.protocol.wire import Channel, Stream, credentials, tune_tcp
 from elaswave.control.service import tcp
 from elaswave.control.service.keepalive import Keepalive, SharedStream
@@ -24,16 +27,25 @@ from elaswave.control.service.reactor import Reactor
 from elaswave.control.service.tcp import listen_on_seed
 from elaswave.errors import ElasWaveError, ProtocolError
 from elaswave.run.event_fields import Error
-from elaswave.run.events import Severity
+from elaswave.run.events import Recorder, Severity
 from elaswave.run.telling import tell_error
-
-if TYPE_CHECKING:
-    from elaswave.control.service.node import NodeService
 
 HELLO_TIMEOUT_S = 5.0  # how long a connection may take to authenticate and send its hello
 WORKER_HELLO_TIMEOUT_S = 120.0  # the same for a process of this user, which may wait for a core, and doesn't dial again
 UNIDENTIFIED_MAX = 256  # limit of connections that have not sent a hello, besides one for each other node
 PEERS_MAX = 16_384
+
+
+class Service(Protocol):
+    """What the connections need of their node."""
+
+    secret: bytes
+    tls: Tls | None
+    min_nodes: int
+    timeouts: Timeouts
+    recorder: Recorder
+    clock: Clock
+    oom_kills: OomKills
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +72,7 @@ class WorkerConnections:
     `address` is an abstract Unix socket (leading @), so that a killed process leaves no file behind.
     """
 
-    def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor) -> None:
+    def __init__(self, service: Service, core: NodeCore, reactor: Reactor) -> None:
         """Listen for the local workers on an abstract Unix socket with a random name."""
         self._service = service
         self._core = core
@@ -243,7 +255,7 @@ class _Link:
 class NodeConnections:
     """The connections of other nodes to this one (peers), and this node's connection to the primary (the link)."""
 
-    def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor, listener: socket.socket) -> None:
+    def __init__(self, service: Service, core: NodeCore, reactor: Reactor, listener: socket.socket) -> None:
         """Accept the connections of other nodes at `listener`; there is no connection to a primary yet."""
         self._service = service
         self._core = core

@@ -14,7 +14,7 @@ from typing import Any
 
 from elaswave.base.profiler import profiled
 from elaswave.base.topology import View
-from elaswave.communicator.group import GroupSpec
+from elaswave.communicator.channel import GroupSpec
 from elaswave.config import Config, Denormals
 from elaswave.core import speeds
 from elaswave.core.collective_backend import gather_json

@@ -20,7 +20,8 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
-from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.group import Group
 from elaswave.core.client import SoloClient
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member

@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 
 from elaswave.base.grouping import grouped
-from elaswave.communicator.group import GroupSpec
+from elaswave.communicator.channel import GroupSpec
 from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_complete_groups
 from elaswave.engines.sharded.snapshots.copy_routes import copy_routes

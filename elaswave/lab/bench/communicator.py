@@ -16,8 +16,8 @@ from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, lost_between
 from elaswave.cli.arguments import int_at_least
+from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.dynamic import Communicator
-from elaswave.communicator.group import GroupSpec
 from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import job_secret

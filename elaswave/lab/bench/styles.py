@@ -30,7 +30,7 @@ from elaswave.continual.generator import (
 from elaswave.continual.tasks import scikit_learn
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.continual import Experiment
+from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.continual_learning.perceptrons import optimizer_step
 from elaswave.lab.bench.harness.result import at_least, at_most, paired_ratios, summary, values_by_contender
 

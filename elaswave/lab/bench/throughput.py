@@ -26,7 +26,7 @@ from elaswave.lab.bench.harness.result import (
     spread,
     summary,
 )
-from elaswave.lab.policies import TITLES
+from elaswave.lab.policies import TITLES, WITH_DVFS
 from elaswave.lab.simulator.goodput import OURS
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:  # needs torch
     from elaswave.lab.bench.parts.throughput_emulated import Emulated
 
 SEED = 0
-WITH_DVFS = "elaswave with DVFS"
 RIVALS = ("oobleck", "recycle", "restart", "torchft")
 BOUND_GOAL = 0.95
 PAPER_BOUND_GOAL = 0.97

@@ -21,7 +21,6 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 from elaswave.base.files import write_file
-from elaswave.base.interfaces import GLOO_VARIABLE, NCCL_VARIABLE
 from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
@@ -32,7 +31,6 @@ OPTIONS_VARIABLE = "ELASWAVE_BENCH_TOLD"  # environment variable by which worker
 CHECKPOINTS = "checkpoints"  # folder of checkpoints that several workers write, in that of the logs
 MANAGER_TIMEOUT_S = 30
 LOOPBACK = "127.0.0.1"
-ON_LOOPBACK = {GLOO_VARIABLE: "lo", NCCL_VARIABLE: "lo"}  # or these listen on an interface that others reach
 
 
 def program(name: str, config: "Config", folder: Path, **worker_options: Any) -> tuple[tuple[str, ...], dict[str, str]]:

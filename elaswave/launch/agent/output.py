@@ -233,7 +233,7 @@ class MonitorProcess:
         self.stop()
         if not self._listen:
             return
-        command = ["-m", "elaswave.launch.bootstrap", "elaswave.cli.main", "serve", str(run_folder)]
+        command = ["-m", "elaswave.launch.start", "elaswave.cli.main", "serve", str(run_folder)]
         # These variables would turn the process into a supervisor.
         environment = {name: value for name, value in os.environ.items() if name not in (SUPERVISE, SUPERVISED)}
         self._process = subprocess.Popen(

@@ -8,7 +8,7 @@ from torch.distributed.elastic.rendezvous.api import RendezvousHandler, Rendezvo
 
 from elaswave.base.log import agent_log
 from elaswave.base.patches import Patch
-from elaswave.launch.agent import rendezvous, torchrun_flags
+from elaswave.launch.agent import handler_factory, torchrun_flags
 from elaswave.launch.agent.torchrun_flags import BACKEND
 
 TORCHRUN_STANDALONE = Patch(
@@ -45,4 +45,4 @@ def create_handler(
         return create_torch_handler(params)
     params.backend = BACKEND
     params.run_id = run_id  # and not torch's random one, as a job resumes by its name
-    return rendezvous.create_handler(params)
+    return handler_factory.create_handler(params)

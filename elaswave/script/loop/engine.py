@@ -9,7 +9,8 @@ import torch
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.formatting import counted
 from elaswave.base.topology import View
-from elaswave.communicator.group import Group, GroupSpec
+from elaswave.communicator.channel import GroupSpec
+from elaswave.communicator.group import Group
 from elaswave.core.ending import error_after_saving
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import job_identity

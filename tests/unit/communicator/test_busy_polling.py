@@ -6,7 +6,8 @@ from contextlib import closing
 import pytest
 
 from elaswave.communicator import dynamic as module
-from elaswave.communicator.dynamic import BUSY_S, Communicator
+from elaswave.communicator.dynamic import Communicator
+from elaswave.communicator.mesh import BUSY_S
 from elaswave.errors import DeadlineExceeded
 
 POLLS = 8

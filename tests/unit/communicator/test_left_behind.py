@@ -6,7 +6,8 @@ import pytest
 from support.set_clock import SetClock
 
 from elaswave.communicator import dynamic as module
-from elaswave.communicator.dynamic import LEFT_BEHIND_S, Communicator
+from elaswave.communicator.dynamic import Communicator
+from elaswave.communicator.mesh import LEFT_BEHIND_S
 from elaswave.errors import PeerLost
 
 

@@ -15,7 +15,7 @@ from torch.distributed.launcher import api as launcher
 import elaswave_torchrun
 from elaswave.config import Elasticity
 from elaswave.errors import ConfigError
-from elaswave.launch.agent import rendezvous, torchrun_flags
+from elaswave.launch.agent import handler_factory, rendezvous, torchrun_flags
 from elaswave.launch.agent.torchrun_flags import TorchrunFlags, longer_timeouts, meeting_of, wished_index
 from elaswave.launch.worker import notices
 
@@ -37,7 +37,7 @@ def torchrun(monkeypatch):
     def start(line, main=run.main, **variables):
         creators = {backend: creator(backend) for backend in ("c10d", "static")}
         monkeypatch.setattr(api.rendezvous_handler_registry, "_registry", creators)
-        monkeypatch.setattr(rendezvous, "create_handler", creator("elaswave"))
+        monkeypatch.setattr(handler_factory, "create_handler", creator("elaswave"))
         monkeypatch.setattr(sys, "argv", ["torchrun", *line.split()])
         monkeypatch.setattr(run.torch.multiprocessing, "_set_thread_name", lambda _: None, raising=False)
         monkeypatch.setattr(faulthandler, "enable", lambda **_: None)  # pytest has its own

@@ -26,9 +26,9 @@ import torch
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.device_copies import begin_to_fetch, record_event
-from elaswave.communicator.dynamic import POLL_MAX_S
 from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import PendingMessage
+from elaswave.communicator.mesh import POLL_MAX_S
 from elaswave.communicator.spans import Messages
 from elaswave.engines.pipeline.execution.messages import (
     HEADER_WORDS,

@@ -19,7 +19,7 @@ from torch.nn import functional
 from elaswave.continual import binary
 from elaswave.continual.binary import FieldAdam, beta_at, preactivation
 from elaswave.continual.tasks import Stream, Task
-from elaswave.lab.bench.continual import Experiment, score_contenders
+from elaswave.lab.bench.continual_learning.experiment import Experiment, score_contenders
 from elaswave.lab.bench.continual_learning.perceptrons import Learner, Run, loss_of, optimizer_step, train_on_tasks
 from elaswave.lab.bench.harness.result import at_least, at_most, summary
 

@@ -26,7 +26,7 @@ from torch.nn import functional
 
 from elaswave.continual.classp import CLASSP
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.continual import Experiment
+from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.harness.result import Target, at_least, at_most, summary, values_by_contender
 
 MODEL = "distilbert/distilgpt2"

@@ -27,8 +27,8 @@ from elaswave.continual.binary import FieldAdam
 from elaswave.continual.ewc import EWC, mean_squares
 from elaswave.continual.gem import EpisodicMemory
 from elaswave.continual.tasks import CLASSES, Stream, Task
-from elaswave.lab.bench.continual import Experiment, score_contenders
 from elaswave.lab.bench.continual_learning import binary_nets, perceptrons
+from elaswave.lab.bench.continual_learning.experiment import Experiment, score_contenders
 from elaswave.lab.bench.continual_learning.perceptrons import Learner, Run, Setting, logits, loss_of, train_on_tasks
 from elaswave.lab.bench.harness.result import PROGRESS, at_most, spread
 

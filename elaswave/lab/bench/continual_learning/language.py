@@ -18,7 +18,7 @@ from elaswave.config import Model
 from elaswave.continual.ewc import mean_squares
 from elaswave.engines.pipeline.models.build import adapt, penalty
 from elaswave.engines.pipeline.models.transformer import GPT
-from elaswave.lab.bench.continual import Experiment
+from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.harness.result import Target, at_least, at_most, summary, values_by_contender
 
 ROWS = 256

@@ -15,12 +15,14 @@ from multiprocessing.context import ForkProcess
 from typing import Any
 
 from elaswave.base.clock import Deadline
+from elaswave.base.interfaces import GLOO_VARIABLE, NCCL_VARIABLE
 from elaswave.errors import BenchError
-from elaswave.lab.bench.train import ON_LOOPBACK
 from elaswave.launch import bootstrap
 
 BARRIER_DELAY_S = 0.025  # from the parent's reply until all ranks start: long enough for each to have read it
 START_TIMEOUT_S = 120.0
+STOP_TIMEOUT_S = 20.0
+ON_LOOPBACK = {GLOO_VARIABLE: "lo", NCCL_VARIABLE: "lo"}  # or these listen on an interface that others reach
 FORK = multiprocessing.get_context("fork")
 
 

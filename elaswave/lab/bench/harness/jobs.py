@@ -24,6 +24,8 @@ from elaswave.base.processes import parent_pid
 from elaswave.config import Config
 from elaswave.errors import BenchError
 from elaswave.lab.bench import train
+from elaswave.lab.bench.harness import forked
+from elaswave.lab.bench.harness.forked import STOP_TIMEOUT_S
 from elaswave.launch import bootstrap
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
@@ -215,7 +217,6 @@ def join_cost(commits: Sequence[LoggedCommit], started_t: float, workers: int) -
 
 
 START_TIMEOUT_S = 240.0
-STOP_TIMEOUT_S = 20.0
 POLL_S = 0.1  # the figures come from the workers' own timestamps
 TAIL_BYTES = 2000
 MONITOR_INTERVAL_S = 0.05
@@ -248,7 +249,7 @@ class Processes(ExitStack):
                 [sys.executable, "-m", train.__name__, "tied", module, *arguments],
                 env={
                     **inherited,
-                    **train.ON_LOOPBACK,
+                    **forked.ON_LOOPBACK,
                     "OMP_NUM_THREADS": "1",
                     bootstrap.PARENT_PID: str(os.getpid()),
                     **environment,
@@ -332,7 +333,7 @@ def run_python(what: str, args: Sequence[str], timeout_s: float, cwd: Path | Non
 
     Raises BenchError, which calls it `what`, if it fails or takes too long.
     """
-    options = {"cwd": cwd, "env": {**os.environ, **train.ON_LOOPBACK, **variables}, "timeout": timeout_s}
+    options = {"cwd": cwd, "env": {**os.environ, **forked.ON_LOOPBACK, **variables}, "timeout": timeout_s}
     try:
         done = subprocess.run([sys.executable, *args], capture_output=True, text=True, check=False, **options)
     except subprocess.TimeoutExpired as timeout:

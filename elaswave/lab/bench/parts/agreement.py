@@ -6,7 +6,7 @@ The connections are real, over TCP. Each member sends what a whole subtree of a 
 import time
 from statistics import median
 
-from elaswave.communicator import dynamic as meshes
+from elaswave.communicator import mesh as meshes
 from elaswave.communicator.group import Group
 from elaswave.communicator.reports import concatenation, exchange, maxima
 from elaswave.communicator.tree import CHILDREN_MAX

@@ -20,13 +20,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 
+from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.dynamic import Communicator
-from elaswave.communicator.group import GroupSpec
 from elaswave.config import Transport
 from elaswave.errors import BenchError
-from elaswave.lab.bench.harness.forked import ForkedRank, run_ranks
+from elaswave.lab.bench.harness.forked import ON_LOOPBACK, ForkedRank, run_ranks
 from elaswave.lab.bench.harness.result import Measured, Result, Spread, Target, at_least, below, paired_ratios, spread
-from elaswave.lab.bench.train import LOOPBACK, ON_LOOPBACK
+from elaswave.lab.bench.train import LOOPBACK
 
 GRIDS = {4: (4, 1), 8: (4, 2), 16: (4, 4), 32: (8, 4)}
 """Ranks -> (data-parallel size, pipeline stages); rank = pipeline * stages + stage."""

@@ -14,8 +14,9 @@ from elaswave.lab.bench.mttr import case_name
 from elaswave.lab.bench.parts import communicator_rebuild
 from elaswave.lab.bench.parts import throughput_jobs as jobs
 from elaswave.lab.bench.parts.mttr_contenders import LOOP, PIPELINE, RESTART, SHARDED, TORCHFT_TUNED
-from elaswave.lab.bench.throughput import OURS, WITH_DVFS, lead_over
+from elaswave.lab.bench.throughput import OURS, lead_over
 from elaswave.lab.bench.workloads import sizes
+from elaswave.lab.policies import WITH_DVFS
 
 HEADER = ("claim", "paper", "ours", "how", "command")
 NO_FIGURE = "no figure"

@@ -30,9 +30,10 @@ from elaswave.lab.bench.harness.local_job import LocalJob, Starter
 from elaswave.lab.bench.harness.result import PROGRESS
 from elaswave.lab.bench.parts.mttr_contenders import CONTENDERS
 from elaswave.lab.bench.parts.mttr_contenders import TORCHFT as TORCHFT_DEFAULT
-from elaswave.lab.bench.throughput import OURS, WITH_DVFS
 from elaswave.lab.bench.workloads import fixed_time_layers
 from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
+from elaswave.lab.policies import WITH_DVFS
+from elaswave.lab.simulator.goodput import OURS
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.reports.history import config_toml
 from elaswave.run.event_reading import RawEvent

@@ -32,7 +32,8 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import Deadline
 from elaswave.base.log import warn_once, worker_log
 from elaswave.base.topology import View
-from elaswave.communicator.dynamic import POLL_MAX_S, Communicator
+from elaswave.communicator.dynamic import Communicator
+from elaswave.communicator.mesh import POLL_MAX_S
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from elaswave.base.clock import Deadline
 from elaswave.communicator import tree
-from elaswave.communicator.dynamic import POLL_MAX_S
+from elaswave.communicator.mesh import POLL_MAX_S
 from elaswave.communicator.tree_gather import TreeGather
 from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded, PeerLost

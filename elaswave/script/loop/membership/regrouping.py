@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from elaswave.communicator.group import GroupSpec
+from elaswave.communicator.channel import GroupSpec
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.member_core import WORLD
 from elaswave.core.step import report_holders

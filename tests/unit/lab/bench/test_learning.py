@@ -13,8 +13,8 @@ from torch.nn import functional
 from elaswave.continual import tasks
 from elaswave.continual.tasks import STREAMS, Stream, interval, permuted_digits
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.continual_learning import language, perceptrons
+from elaswave.lab.bench.continual_learning.experiment import Experiment
 from elaswave.lab.bench.continual_learning.perceptrons import (
     CLASSP_FREE,
     EWC_SEPARATE,

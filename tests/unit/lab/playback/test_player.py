@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from elaswave.communicator.group import GroupSpec
+from elaswave.communicator.channel import GroupSpec
 from elaswave.errors import BenchError
 from elaswave.lab.playback import mirrored_workers, recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder

@@ -9,7 +9,7 @@ from support.planning import jobs, plan_of
 
 from elaswave.base.ranges import within
 from elaswave.base.topology import View
-from elaswave.communicator.group import TAG_MAX
+from elaswave.communicator.channel import TAG_MAX
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.pipeline.execution.executor import Operation, operations
