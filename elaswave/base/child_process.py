@@ -15,6 +15,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.process_watch import wait_for_end
 
+LOOK_S = 0.2  # how often a wait looks whether the process is stuck in its end
 END_TIMEOUT_S = 5.0  # how long a parent waits for a child that has begun to end
 LINGER_TIMEOUT_S = 60.0  # how long a replacement waits for the GPU; a healthy kernel takes a while to free 100 GB
 
@@ -35,6 +36,15 @@ class ChildProcess:
         if self._end_deadline is None and processes.is_ending(self.pid):
             self._end_deadline = Deadline(END_TIMEOUT_S)
         return self._end_deadline is not None and self._end_deadline.passed()
+
+    def wait(self, deadline: Deadline) -> bool:
+        """Wait until the process has ended or the deadline has passed, and return whether it has ended."""
+        while not self.has_ended():
+            if wait_for_end(self.pid, Deadline(min(deadline.left_s(), LOOK_S))):
+                break
+            if deadline.passed():
+                return False
+        return True
 
     def begin_kill(self) -> Deadline:
         """Send SIGKILL without waiting, and return the deadline for the end; so several share one wait."""

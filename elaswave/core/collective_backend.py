@@ -55,15 +55,6 @@ def gather_json(group: Group, value: Any) -> list[Any]:
     return reports.exchange(group, value).rows
 
 
-def signed(value: int) -> int:
-    """Return the int64 with the same 64 bits as an unsigned value."""
-    return value - (1 << 64) if value >= 1 << 63 else value
-
-
-def unsigned(value: int) -> int:
-    return value & ((1 << 64) - 1)
-
-
 Result = TypeVar("Result")
 Carrying = Group | TorchGroup | DeviceGroup
 Via = Callable[[Group], Carrying]  # group -> the backend for its tensors

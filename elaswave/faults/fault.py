@@ -17,9 +17,6 @@ from elaswave.run import event_fields
 from elaswave.run.event_fields import HarmFields
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
 
-if TYPE_CHECKING:
-    from elaswave.core.member import Member
-
 if TYPE_CHECKING:  # needs torch, which is imported only where a worker injects a fault into itself
     from elaswave.core.member import Member
 

@@ -210,7 +210,7 @@ class Hog(Outage):
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
         """Start busy processes on the cores of each victim, and return the function that kills them."""
-        # `timeit` is the busy loop; `bootstrap` makes it end with this process.
+        # `timeit` is the busy loop; `start` makes it end with this process.
         command = [sys.executable, "-m", "elaswave.launch.start", "timeit", f"-n{ENDLESS}", "pass"]
         environment = {**os.environ, PARENT_PID: str(os.getpid())}
         started = []

@@ -47,6 +47,7 @@ from elaswave.base.spelling import closest_name, did_you_mean
 from elaswave.config import Config, read_toml
 from elaswave.config.section import Section
 from elaswave.errors import ConfigError
+from elaswave.faults import kinds  # noqa: F401  # its classes enter KINDS
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Target, Victim
 from elaswave.faults.spot_trace import TRACE_SUFFIX, TraceReplay
 

@@ -4,6 +4,7 @@
 doesn't import torch, so it costs a bare interpreter. The agent sees it as its worker, and never sees a worker die.
 """
 
+import math
 import os
 import secrets
 import signal
@@ -17,7 +18,6 @@ from types import FrameType
 from elaswave.base.child_process import ChildProcess, why_not_replaced
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import log
-from elaswave.base.process_watch import wait_for_end
 from elaswave.base.processes import describe_exit, kill_session
 from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
@@ -96,8 +96,7 @@ class Supervisor:
         if self._stop_signal is not None:  # it arrived while there was no child to forward it to
             self._kill_group(self._stop_signal)
         worker = ChildProcess(self._child)
-        while not (wait_for_end(worker.pid, Deadline(_LOOK_S)) or worker.has_ended()):
-            pass
+        worker.wait(Deadline(math.inf))  # a worker lives as long as its job
         self._kill_group(signal.SIGKILL)  # its leftover children; it isn't reaped yet, so its pid can't be reused
         exit_code = worker.kill()
         self._child = None

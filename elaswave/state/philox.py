@@ -11,6 +11,8 @@ from importlib import import_module
 
 import torch
 
+from elaswave.base.splitmix import signed
+
 ROUNDS = 10
 MULTIPLIERS = (0xD2E7470EE14C6C93, 0xCA5A826395121157)
 KEY_STEPS = (0x9E3779B97F4A7C15, 0xBB67AE8584CAA73B)
@@ -20,11 +22,6 @@ TRIAL_KEYS = (1, -(3**39))
 TRIAL_SIZE = 5000  # more than one program of the kernel computes, and no multiple of `PER_COUNTER`
 
 Draw = Callable[[torch.Tensor, int, int], torch.Tensor]
-
-
-def signed(word: int) -> int:
-    """Return the int64 that has the lowest 64 bits of an integer."""
-    return (word + 2**63) % 2**64 - 2**63
 
 
 def masks(keys: torch.Tensor, size: int, threshold: int) -> torch.Tensor:

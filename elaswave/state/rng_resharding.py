@@ -33,7 +33,7 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device
-from elaswave.base.splitmix import mix
+from elaswave.base.splitmix import mix, signed
 from elaswave.errors import ConfigError
 from elaswave.state import philox
 
@@ -90,7 +90,7 @@ class Streams:
         threshold = round(keep * _SCALE)
         keys = self._keys(layer, site)
         if self.device != CPU:
-            on_device = copy_to_device(torch.tensor([*map(philox.signed, keys)], device=CPU), self.device)
+            on_device = copy_to_device(torch.tensor([*map(signed, keys)], device=CPU), self.device)
             return philox.masks(on_device, size, threshold).view(shape)
         out = np.empty((shape[0], size), np.bool_)
         for row, key in zip(out, keys, strict=True):

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 import torch
 
 from elaswave.base.ranges import Range, intersect
+from elaswave.base.splitmix import signed, unsigned
 from elaswave.base.tensor_blocks import Scalars
 from elaswave.communicator.group import Group
 from elaswave.config import Config, Denormals
-from elaswave.core.collective_backend import signed, unsigned
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.member import Member
 from elaswave.engines.pipeline.checkpoints import ShardLoader

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from elaswave.base.ranges import Range, intersect
-from elaswave.core.collective_backend import signed, unsigned
+from elaswave.base.splitmix import signed, unsigned
 from elaswave.engines.pipeline.execution.experts import bias_change
 from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.execution.stage import Stage

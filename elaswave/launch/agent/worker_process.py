@@ -14,7 +14,6 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
 from elaswave.base.device import WORKSPACE
-from elaswave.base.process_watch import wait_for_end
 from elaswave.base.processes import kill_session
 from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import copies, started_script
@@ -26,7 +25,6 @@ from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited.marks import Marks
 from elaswave.launch.worker.exit_report import ERROR_FILE
 
-LOOK_S = 0.5  # between two looks at whether a process is stuck at its end, which no event tells
 
 
 def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
@@ -118,9 +116,8 @@ class WorkerProcess(SubprocessHandler):
 
     def wait(self, deadline: Deadline) -> int | None:
         """Wait until the process has ended or the deadline has passed, and return what `poll` returns."""
-        while self.poll() is None and not deadline.passed():
-            if wait_for_end(self.pid, Deadline(min(deadline.left_s(), LOOK_S))):
-                self.kill()
+        if self.poll() is None and self.child.wait(deadline):
+            self.kill()
         return self.exit_code
 
     def send_signal(self, number: int) -> None:

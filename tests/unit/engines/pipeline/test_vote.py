@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.core.collective_backend import signed
+from elaswave.base.splitmix import signed
 from elaswave.engines.pipeline.execution.loss import TargetCount
 from elaswave.engines.pipeline.vote import (
     Ballot,
