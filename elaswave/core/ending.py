@@ -25,7 +25,7 @@ from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, i
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
 from elaswave.launch.worker import exit_report
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
 
@@ -187,7 +187,7 @@ def note_finished(member: Member, *, is_early: bool) -> None:
     """
     member.ownership.release()
     member.set_finished(True)
-    this_worker.has_finished = True
+    this_worker.end_training()
     member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
     if why := member.checkpoints.why_unsaved:
         failed_saves[os.getpid()] = why

@@ -12,8 +12,8 @@ from elaswave.communicator.dynamic import Communicator
 from elaswave.core.identity import Offer
 from elaswave.core.views import Recovery, WorkerViews
 from elaswave.launch.worker import exit_report, successor
-from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.node_client import NodeClient
+from elaswave.launch.worker.status import this_worker
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def begin_interim(membership: InterimMembership) -> None:
     membership.client.on_view = partial(_note_view, membership.views, membership.communicator)
     membership.communicator.watcher = None
     _membership = membership
-    this_worker.has_finished = membership.has_state
+    this_worker.end_training(has_state=membership.has_state)
     leave_at_exit()
 
 

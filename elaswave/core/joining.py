@@ -21,9 +21,9 @@ from elaswave.core.recheck import entry
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.worker import late_compiler, unused_settings
-from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.node_client import BIND, NodeClient
 from elaswave.launch.worker.notices import leave_at_notice
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import has_begun, name_of
@@ -56,7 +56,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
             entry.burn_in()  # test the CPU while a spare is idle; not before it has a GPU, as this starts CUDA's driver
     else:
         client, communicator = membership.client, membership.communicator
-    this_worker.has_finished = False
+    this_worker.begin_training()
     return Member(config, client, communicator, recorder or Recorder(), probe, membership)
 
 

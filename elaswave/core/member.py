@@ -38,7 +38,8 @@ from elaswave.core.views import Recovery
 from elaswave.errors import ConfigError, Dismissed, Faulty
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.worker import arrival, exit_report, successor
-from elaswave.launch.worker.exit_report import exit_status_of, report_of, this_worker
+from elaswave.launch.worker.exit_report import exit_status_of, report_of
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
 from elaswave.run.events import Phase, Recorder, Severity, StepPart
 from elaswave.run.run_folder import mark_begun

@@ -11,7 +11,7 @@ from elaswave.core.main_worker import restart_with_main_worker
 from elaswave.core.member import Member
 from elaswave.launch import mailbox
 from elaswave.launch.worker import arrival, sandbox_hooks, successor
-from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
+from elaswave.launch.worker.status import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.run_folder import end_probation
 
 NCCL_PROBATION_STEPS_MAX = 100  # that a fallback may throw away if NCCL is slow to form

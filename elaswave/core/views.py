@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.choice import Choice
 from elaswave.errors import Dismissed, Fenced
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 
 def first_interrupting(current: View, received: Sequence[View], *, is_recovered: bool) -> View | None:

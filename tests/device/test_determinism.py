@@ -17,7 +17,7 @@ from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
 from elaswave.engines.pipeline.models.build import build_model
 from elaswave.job import loop_of
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.state.numerics import threads
 from elaswave.state.numerics.attention_overhead import CallCounter, describe_overhead
 from elaswave.state.numerics.exemptions import exemptions

@@ -9,7 +9,7 @@ from support.paced import pause
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=40)

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base import limits
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 LAYERS, WIDTH = 8, 256
 ELEMENTS = LAYERS * WIDTH**2

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from elaswave.core.recheck.verdict import Cause, Verdict
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 BURN_IN = "elaswave doctor --burn-in 600"
 NOT_COMPARED = "Nobody leaves, and batches aren't compared any more"

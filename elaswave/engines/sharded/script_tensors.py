@@ -11,7 +11,7 @@ import torch
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import storage_and_offset
 from elaswave.errors import NotElastic, with_remedy
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script

@@ -8,7 +8,7 @@ from elaswave.engines.sharded import torch_patches
 from elaswave.engines.sharded.collectives.process_group import JobGroup
 from elaswave.engines.sharded.fsdp.default_group import launcher_variable, make_group
 from elaswave.errors import PeerLost
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.run_folder import has_begun, has_fixed_places
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 

@@ -33,8 +33,8 @@ from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
-from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import replace_everywhere
+from elaswave.launch.worker.status import this_worker
 
 DEFAULT_GROUP = Patch(
     name="default-group",

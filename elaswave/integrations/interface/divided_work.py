@@ -22,7 +22,7 @@ from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker import arrival, successor
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"

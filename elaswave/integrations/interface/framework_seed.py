@@ -20,7 +20,8 @@ from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.launch.worker import arrival
-from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.exit_report import is_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.run_folder import has_begun
 
 FILE = "framework-seed-{number}"  # in the run folder

@@ -48,9 +48,10 @@ from elaswave.launch.launch_settings import elasticity_of, with_launcher_setting
 from elaswave.launch.unedited import marks
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables, initial_workers, starts_as_main
-from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker, this_worker
+from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker
 from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
 from elaswave.launch.worker.node_client import LOCAL_RANK
+from elaswave.launch.worker.status import this_worker
 from elaswave.launch.write_sandbox.entry import sandbox_if_successor, wait_for_first_step
 from elaswave.run.run_folder import current_run_folder, has_begun
 from elaswave.script.loop.checks.hints import Hints

@@ -18,7 +18,7 @@ from elaswave.base.topology import is_loopback
 from elaswave.integrations.trial import training_lines
 from elaswave.integrations.trial.observers import append_line, read_lines
 from elaswave.integrations.trial.written_files import CheckpointWatch
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 TRIAL_GUARD = Patch(
     name="trial-guard",

@@ -28,8 +28,8 @@ from elaswave.control.protocol.codec import from_json
 from elaswave.integrations.trial import observers
 from elaswave.integrations.trial.course import TrialPlan, TrialProgress
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import AfterImport
+from elaswave.launch.worker.status import this_worker
 
 TRIAL_PROBE = Patch(
     name="trial-probe",

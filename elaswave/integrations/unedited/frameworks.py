@@ -33,8 +33,9 @@ from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.restarts.worker import collectives, progress, safe_restarts
 from elaswave.launch.unedited import marks
 from elaswave.launch.worker.arrival import is_spare, starts_as_main
-from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.exit_report import is_worker
 from elaswave.launch.worker.import_hooks import AfterImport, modules_that_may_hold
+from elaswave.launch.worker.status import this_worker
 from elaswave.launch.worker.unused_settings import warn_without_job
 
 FRAMEWORK_CLASSES = Patch(

@@ -41,7 +41,8 @@ from elaswave.launch.bootstrap import EXIT_FENCED, EXIT_ORPHAN
 from elaswave.launch.launch_settings import checkpoint_setting
 from elaswave.launch.restarts.agent.rounds import EXTERNAL_SIGNALS
 from elaswave.launch.worker.arrival import first_folder
-from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, ExitReport
+from elaswave.launch.worker.exit_report import ExitReport
+from elaswave.launch.worker.status import FALLBACK_STEPS_MAX
 from elaswave.run.run_folder import PROBATION_FILE, end_probation, has_begun
 
 ERROR_FILE = "first-error.txt"  # in the run folder

@@ -26,7 +26,6 @@ from elaswave.launch.unedited.marks import Marks
 from elaswave.launch.worker.exit_report import ERROR_FILE
 
 
-
 def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the settings that ElasWave has added for cuBLAS and glibc.
 

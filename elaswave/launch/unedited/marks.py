@@ -15,7 +15,7 @@ from elaswave.launch import mailbox
 from elaswave.launch.launch_settings import checkpoint_setting
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.worker import caught_refusals
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run import run_folder
 
 FOLDER = "processes"  # of the record, in the run folder
@@ -62,9 +62,10 @@ def note_elastic() -> None:
     """
     if os.environ.pop(OWN_MARK, ""):
         mailbox.post(Topic.MARK, Mark.ELASTIC)
-        this_worker.has_resumed = import_module("elaswave.state.checkpoint.folders").may_resume(
+        may_resume = import_module("elaswave.state.checkpoint.folders").may_resume(
             checkpoint_setting("resume"), checkpoint_setting("folder"), run_folder.current_run_folder()
         )
+        this_worker.note_origin(is_checkpoint=may_resume)
 
 
 # -- in its agent ----------------------------------------------------------------------------------------------

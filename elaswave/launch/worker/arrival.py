@@ -6,7 +6,8 @@ from pathlib import Path
 
 from elaswave.launch.launch_settings import RANKS_PENDING
 from elaswave.launch.worker import hidden_output, sandbox_hooks, successor
-from elaswave.launch.worker.exit_report import ERROR_FILE, is_worker, this_worker
+from elaswave.launch.worker.exit_report import ERROR_FILE, is_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.run_folder import current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from elaswave import errors
 from elaswave.base.log import worker_log
 from elaswave.launch.worker import exit_report
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 NOTED_MAX = 8  # each keeps the frames of its traceback in memory
 

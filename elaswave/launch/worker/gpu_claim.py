@@ -31,7 +31,8 @@ from elaswave.base.gpus import NODE_GPUS, VISIBLE, Gpu
 from elaswave.base.process_watch import wait_for_end
 from elaswave.errors import Faulty, Fenced
 from elaswave.launch.worker.arrival import is_late, is_spare
-from elaswave.launch.worker.exit_report import exit_or_raise, is_worker, this_worker
+from elaswave.launch.worker.exit_report import exit_or_raise, is_worker
+from elaswave.launch.worker.status import this_worker
 
 WAITS_EARLY = "ELASWAVE_STANDBY_WAITS_EARLY"  # set by an agent whose standby has failed without a GPU
 GPUS_OF_RANKS = "ELASWAVE_GPUS_OF_RANKS"

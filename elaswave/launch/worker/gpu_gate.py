@@ -16,9 +16,10 @@ from typing import Any
 from elaswave.base.gpus import VISIBLE, Gpu, GpuModel
 from elaswave.base.patches import Patch
 from elaswave.launch.worker.arrival import is_spare
-from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.exit_report import is_worker
 from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpu_claim
 from elaswave.launch.worker.import_hooks import AfterImport
+from elaswave.launch.worker.status import this_worker
 
 GPU_GATE = Patch(
     name="gpu-gate",

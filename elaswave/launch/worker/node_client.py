@@ -25,8 +25,9 @@ from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables, is_spare, take_over
-from elaswave.launch.worker.exit_report import NODE_SOCKET, this_worker
+from elaswave.launch.worker.exit_report import NODE_SOCKET
 from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpu_claim
+from elaswave.launch.worker.status import this_worker
 
 RUN_ID = "ELASWAVE_RUN_ID"
 BIND = "ELASWAVE_BIND"

@@ -23,7 +23,7 @@ from typing import Any
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.launch.worker import child_signals
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 NOTICE_SIGNALS = (
     signal.SIGTERM,

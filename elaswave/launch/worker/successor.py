@@ -27,7 +27,8 @@ from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import behind_relays
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
-from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.exit_report import is_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.run_folder import SUCCESSION_FOLDER, of_first_training
 
 MAIN_WORKER_QUESTIONS = Patch(

@@ -30,7 +30,7 @@ import torch
 from elaswave.base.log import log, warn_once
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.permutations import PermutedBatches, first_and_last_of, permuted_batches

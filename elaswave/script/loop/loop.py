@@ -17,7 +17,7 @@ from elaswave.core.member import Member
 from elaswave.core.step import commit_step
 from elaswave.errors import ConfigError, Dismissed, NotElastic
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
 from elaswave.script.data.epochs import LoopRequest
@@ -232,7 +232,7 @@ class Loop:
         """
         step = self.status.present_step
         if not self.is_catching_up and (step is None or step.whole):
-            this_worker.computed_step = self.member.step if step is None else step.number
+            this_worker.end_loop(self.member.step if step is None else step.number)
 
     def _train(self) -> Iterator[Step]:
         """Yield the remaining steps of the loop to the script, and commit each. Members change between them."""

@@ -11,7 +11,7 @@ from elaswave.config import ScriptState
 from elaswave.errors import Differs
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, successor
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.main_worker.handover import SuccessorRole
 from elaswave.script.loop.membership.workers import ActiveWorkers

@@ -21,7 +21,7 @@ from elaswave.control.detector import Evidence
 from elaswave.control.protocol.messages import Bye, Message, Pulse
 from elaswave.core.views import WorkerViews
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 if TYPE_CHECKING:
     from support.simulation.node import SimNode

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from elaswave.communicator import dynamic as module
+from elaswave.communicator import mesh as module
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.mesh import BUSY_S
 from elaswave.errors import DeadlineExceeded

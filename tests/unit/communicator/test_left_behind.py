@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from support.set_clock import SetClock
 
-from elaswave.communicator import dynamic as module
+from elaswave.communicator import mesh as module
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.mesh import LEFT_BEHIND_S
 from elaswave.errors import PeerLost

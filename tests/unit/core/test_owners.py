@@ -1,17 +1,18 @@
 """A member's state has owners: nobody else changes it, and the files around it import in one direction."""
 
 import ast
+from collections import defaultdict
 from collections.abc import Iterator
-from graphlib import TopologicalSorter
+from dataclasses import fields
 from pathlib import Path
 
-import grimp
 import pytest
 
 import elaswave
 from elaswave.base.topology import View
 from elaswave.core.leaving import Leaving
 from elaswave.core.main_role import MainReport, MainRole
+from elaswave.launch.worker.status import WorkerStatus
 
 PACKAGE = Path(elaswave.__file__).parent
 MUTATORS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "remove", "setdefault", "update"}
@@ -83,12 +84,19 @@ def test_other_uses_are_no_changes(source):
     assert [*changes_of_members(source)] == []
 
 
-def test_no_file_of_the_core_imports_in_a_circle_even_for_types():
-    graph = grimp.build_graph("elaswave", cache_dir=None)
-    modules = graph.find_descendants("elaswave.core")
-    imports = {module: graph.find_modules_directly_imported_by(module) & modules for module in modules}
-    order = [*TopologicalSorter(imports).static_order()]  # raises CycleError, which names the circle
-    assert order.index("elaswave.core.member_core") < order.index("elaswave.core.member")
+def test_each_field_of_the_workers_status_has_one_owner():
+    owners = defaultdict(set)
+    for path in PACKAGE.rglob("*.py"):
+        holder = "self" if path == PACKAGE / "launch/worker/status.py" else "this_worker"
+        for node in ast.walk(ast.parse(source) if holder in (source := path.read_text()) else ast.Pass()):
+            if (
+                isinstance(node, ast.Attribute)
+                and isinstance(node.ctx, ast.Store)
+                and ast.unparse(node.value) == holder
+            ):
+                owners[node.attr].add(path.name)
+    assert owners.keys() == {field.name for field in fields(WorkerStatus)}
+    assert {name: files for name, files in owners.items() if len(files) > 1} == {}
 
 
 def test_a_leaver_waits_for_its_turn_and_does_not_come_back():

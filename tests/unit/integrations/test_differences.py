@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import launched
-from elaswave.launch.worker.exit_report import WorkerStatus
+from elaswave.launch.worker.status import WorkerStatus
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import launched
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 accelerate, elastic_accelerate = Lazy("accelerate"), Lazy("elaswave.integrations.accelerate")
 lightning, elastic_lightning = Lazy("lightning"), Lazy("elaswave.integrations.lightning")

@@ -9,7 +9,7 @@ import pytest
 from elaswave.launch.bootstrap import PARENT_PID, WORKER_PID
 from elaswave.launch.worker.node_client import rank_variables
 
-LOOK = "from elaswave.launch import bootstrap as b; b.start(); print(b.is_worker_itself(), flush=True)"
+LOOK = "from elaswave.launch import bootstrap as b, start; start.start(); print(b.is_worker_itself(), flush=True)"
 WRAPPER = '"$@"; exit $?'
 """A script of the user's own, which sets something up and starts the worker as a child."""
 

@@ -13,8 +13,8 @@ from elaswave.errors import Faulty, Fenced
 from elaswave.integrations.interface import single_gpu
 from elaswave.launch.worker import gpu_claim, gpu_gate
 from elaswave.launch.worker.arrival import SPARE
-from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, GpuClaim, gpus_of_ranks
+from elaswave.launch.worker.status import this_worker
 
 GPUS = [Gpu(str(index), f"GPU-{name}", GpuModel("A", 9, 0, 1, 1)) for index, name in enumerate("abc")]
 

@@ -12,7 +12,7 @@ from elaswave.launch import mailbox
 from elaswave.launch.agent.early_failures import EarlyFailureWatch
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited import marks
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, end_probation
 
 

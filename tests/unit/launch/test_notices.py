@@ -15,7 +15,7 @@ from elaswave.launch.worker.notices import ONE_NOTICE_S, Notice
 CODE = """
 import os, signal, sys
 from elaswave.launch.worker import notices
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 asked = []
 if "own" in sys.argv:
     signal.signal(signal.SIGTERM, lambda *_: asked.append("own"))
@@ -51,7 +51,7 @@ def test_the_first_signal_asks_for_a_leave_and_the_second_ends(arguments: list[s
 HELPERS = """
 import multiprocessing, os, signal, sys
 from elaswave.launch.worker import child_signals, notices
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 def work(started, told, answer):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as torch does in a loader's process

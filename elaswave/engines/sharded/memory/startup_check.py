@@ -22,7 +22,7 @@ from elaswave.engines.sharded.memory.estimates import ModelSize, connection_byte
 from elaswave.engines.sharded.memory.verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
 from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
 from elaswave.errors import NotElastic
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

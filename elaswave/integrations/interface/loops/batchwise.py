@@ -24,7 +24,7 @@ from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.integrations.interface.loops.training_position import TrainingPosition
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.job import Job, loop_of
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import clear_gradients

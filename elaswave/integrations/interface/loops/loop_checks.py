@@ -14,7 +14,7 @@ from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
 from elaswave.launch.launch_settings import with_launcher_settings
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above, is_of_script
 

@@ -53,7 +53,7 @@ from elaswave.job import Job, loop_of
 from elaswave.lab.bench.parts.accelerator_stress import SLEEP_S, STRESS_FAULTS, frozen, half_dtype, stress_loop
 from elaswave.lab.bench.workloads.pipeline_loop import pipeline_steps
 from elaswave.lab.bench.workloads.workload import Workload
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.state.numerics.threads import pin_threads
 
 TIMES = 5

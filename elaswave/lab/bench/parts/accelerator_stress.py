@@ -16,7 +16,7 @@ from elaswave.base import device as devices
 from elaswave.base import device_copies
 from elaswave.config import Collectives, Config
 from elaswave.job import Job, loop_of
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 
 STEPS = 30
 WIDTH = 512  # a layer is a bucket of the reduction

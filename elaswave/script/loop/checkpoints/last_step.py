@@ -27,7 +27,7 @@ import torch
 
 from elaswave.base import omissions
 from elaswave.core.ending import error_after_saving
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.checkpoints.state import LACKS_VARIABLES, script_state_of
 from elaswave.script.loop.ranks.missing_rank import Remedy, choose_remedy
 from elaswave.script.variables.changes import copy_on_host

@@ -30,7 +30,8 @@ from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.launch.command import short_path
 from elaswave.launch.worker import exit_report
-from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, is_refusal, report_of, this_worker
+from elaswave.launch.worker.exit_report import is_refusal, report_of
+from elaswave.launch.worker.status import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.events import StepPart
 from elaswave.state.checkpoint import kept_file
 from elaswave.state.placeholders import is_sharded

@@ -25,7 +25,7 @@ from elaswave.core.checkpoints import (
 from elaswave.errors import ConfigError, ElasWaveError
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import arrival
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import KeptObjects
@@ -406,7 +406,8 @@ class StateSaver:
         origin = find(self.damage_of) if readers is None else find_undamaged(readers, find, self.damage_of)
         if wanted == folders.AUTO and self.informs_user:
             print_origin(origin)
-        this_worker.has_resumed = origin is not None or (member.training_index > 0 and this_worker.has_resumed)
+        has_resumed_before = member.training_index > 0 and bool(this_worker.has_resumed)
+        this_worker.note_origin(is_checkpoint=origin is not None or has_resumed_before)
         if origin is None:
             return None
         state = migrate.loop_state(self._read(origin, readers))

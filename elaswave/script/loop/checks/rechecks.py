@@ -38,7 +38,7 @@ from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check, checks_of_newcomers, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, unchecked
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.digests import Digests, combine

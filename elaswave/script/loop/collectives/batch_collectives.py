@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.errors import PeerLost
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.collectives.passes import (
     CERTAIN,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus

@@ -7,7 +7,7 @@ from typing import Any
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.member import Member
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.gradients.saved_scales import take_attention
 from elaswave.script.loop.membership.workers import ActiveWorkers

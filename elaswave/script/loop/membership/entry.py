@@ -15,7 +15,7 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch import write_sandbox
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, LoopRequest
@@ -84,7 +84,7 @@ class LoopEntry:
             )
         loop.status.index = max(loop.status.first_index, loop.status.index + 1)
         loop.data.request = request
-        this_worker.computed_step = -1
+        this_worker.begin_loop()
         if loop.member.has_finished:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)

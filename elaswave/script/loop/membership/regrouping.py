@@ -10,7 +10,7 @@ from elaswave.core.member_core import WORLD
 from elaswave.core.step import report_holders
 from elaswave.errors import Unrecoverable
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
 from elaswave.script.loop.checkpoints.saver import start_training, try_folders
@@ -86,7 +86,8 @@ class Regrouping:
             try_folders(loop, member.world())
             # Only the initial workers look for the checkpoint, but a refusal or an error may come in any worker.
             start = [start_training(loop), bool(this_worker.has_resumed)] if workers.has_state else [0, False]
-            workers.loop_index, this_worker.has_resumed = max(gather_json(member.world(), start))
+            workers.loop_index, has_resumed = max(gather_json(member.world(), start))
+            this_worker.note_origin(is_checkpoint=has_resumed)
         loop.boundaries.admission.share_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:

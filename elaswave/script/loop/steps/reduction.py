@@ -10,7 +10,7 @@ from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.reports import Reports, maxima, sparse_rows
 from elaswave.core.recheck.checker import CorruptionResponse
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.events import StepPart
 from elaswave.run.telling import tell_warning
 from elaswave.script.loop.buffers.buffers import FirstBatch

@@ -23,7 +23,7 @@ from elaswave.base.profiler import profiled
 from elaswave.communicator.reports import concatenation
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.assigned import assigned
 from elaswave.script.data.epochs import BatchPosition
