@@ -38,7 +38,7 @@ def write_file(
     hidden = path.with_name(f".{path.name}.{os.urandom(RANDOM_BYTES).hex()}")
     try:
         if isinstance(content, str):
-            hidden.write_text(content, encoding="utf-8")
+            hidden.write_text(content, encoding="utf-8", errors="backslashreplace")  # a file's name may be no UTF-8
         else:
             content(hidden)
         if is_durable:

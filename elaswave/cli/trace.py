@@ -258,13 +258,10 @@ def run_on_trace(config: Config, job: JobSpec, folder: Path, replay: TraceReplay
     try:
         server.wait_for_imports()
         while True:
-            next_start_s = SYSTEM.wall() + 1  # runs of the same second would get different names
             status = _run_once(config, job, folder, player, server)
             if player.is_over:
                 return status, folder
-            folder = run_folder.create(
-                folder.parent, run_folder.name_of(folder), wall_s=max(next_start_s, SYSTEM.wall())
-            )
+            folder = run_folder.create(folder.parent, run_folder.job_name_of(folder))
             environment = {**job.environment, run_folder.RUN_FOLDER_VARIABLE: str(folder)}
             job = replace(job, run_id=folder.name, log_dir=str(folder / "logs"), environment=environment)
             say(f"run folder {short_path(folder)}; starting the job again")

@@ -330,7 +330,7 @@ class Member(MemberCore):
         self.recorder.identity.update(**fields, worker_id=self.client.worker_id, pid=os.getpid())
 
     def log_values(self, values: Mapping[str, float]) -> None:
-        self.recorder.emit(Metrics, step=self.step, **values)
+        self.recorder.emit(Metrics, step=self.step, values=values)
 
     def _on_view(self, view: View) -> None:
         """Store a new membership of the job (a view), and interrupt the current step if the view invalidates it."""

@@ -28,7 +28,7 @@ from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.run_folder import CONFIG_FILE, FIRST_RUN_FOLDER, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
 from elaswave.run.telling import is_followed
-from elaswave.state.checkpoint.folders import AUTO
+from elaswave.state.checkpoint.folders import AUTO, resolve, run_of
 
 _resumed: set[tuple[str, str]] = set()
 
@@ -60,11 +60,22 @@ def check_resume(config: Config, training: int) -> None:
     folder = config.checkpoint.folder
     if exit_report.NODE_SOCKET not in os.environ or wanted in ("", AUTO):
         return
-    match = re.search(rf"[-/]{LATER_TRAINING[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
-    if (wanted, folder) in _resumed or (match and int(match[1]) != training + 1):
+    if (wanted, folder) in _resumed or _later_training_in(wanted) not in (None, training + 1):
         why = f"is of another training of this script; with {AUTO!r}, each finds its own"
         raise ConfigError("checkpoint.resume", wanted, why)
     _resumed.add((wanted, folder))
+
+
+def _later_training_in(path: str) -> int | None:
+    """Return the number of the script's later training in whose folder the checkpoint at `path` lies, if any.
+
+    A user's folder may be called like that, too, so the run that has written the checkpoint must agree.
+    """
+    for number in re.findall(rf"[-/]{LATER_TRAINING[1:]}(\d+)(?=/|$)", path):
+        with contextlib.suppress(ConfigError):  # the resume reports it
+            if (run_of(resolve(path)) or "").endswith(LATER_TRAINING + number):
+                return int(number)
+    return None
 
 
 def open_recorder(

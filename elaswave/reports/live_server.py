@@ -59,14 +59,16 @@ class RunPages:
             if (present_folder := self._run_folder.resolve()) != self._follower.run_folder:
                 self._open(present_folder)
             if path == "/":
-                return "text/html; charset=utf-8", live_page(self.name).encode()
+                return "text/html; charset=utf-8", live_page(self.name).encode(errors="backslashreplace")
             self._catch_up()
             over = is_over(self._run)
             if path == "/metrics":
                 return "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._run, self.name, over=over)
             now_t = self._clock.wall()
             if path == "/live":
-                return "text/html; charset=utf-8", live_part(self._run, now_t, over=over).encode()
+                return "text/html; charset=utf-8", live_part(self._run, now_t, over=over).encode(
+                    errors="backslashreplace"
+                )
             return "application/json", json.dumps(status(self._run, now_t, over=over)).encode()
 
 

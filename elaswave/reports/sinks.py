@@ -21,7 +21,7 @@ REQUIRED_MODULES = {
     "opentelemetry": "opentelemetry.exporter.otlp.proto.http",
 }  # by key of `[run]`
 LOGGED_FIELDS = ("loss", "lr", "norm", "step_s", "energy_j")  # fields of a committed step that loggers get, if present
-COMMON_FIELDS = frozenset({"t", "kind", "step", "rank", "worker_id", "pid"})  # fields that are no numbers of the script
+SCRIPT_GROUP = "logged/"  # before the names of a script's numbers, where they have to be told from ours
 
 
 def check_packages(config: Config) -> None:
@@ -128,7 +128,7 @@ class LoggerSink:
         if event["kind"] == Kind.STEP_COMMITTED:
             values = {name: event[name] for name in LOGGED_FIELDS if event.get(name) is not None}
         elif event["kind"] == Kind.METRICS:
-            values = {name: value for name, value in event.items() if name not in COMMON_FIELDS}
+            values = {SCRIPT_GROUP * (name in LOGGED_FIELDS) + name: value for name, value in event["values"].items()}
         else:
             return
         if self._logger is None:
@@ -201,7 +201,7 @@ def _scalars(event: RawEvent) -> dict[str, float]:
     elif kind == Kind.RECOVERY and event.get("lost"):
         scalars = {f"recovery/{name}_s": as_number(value) for name, value in event["phases_s"].items()}
     elif kind == Kind.METRICS:
-        scalars = {f"logged/{name}": as_number(value) for name, value in event.items() if name not in COMMON_FIELDS}
+        scalars = {SCRIPT_GROUP + name: as_number(value) for name, value in event["values"].items()}
     else:
         return {}
     return {name: value for name, value in scalars.items() if value is not None}

@@ -617,9 +617,11 @@ class Variables(Event):
 
 @event(Kind.METRICS)
 class Metrics(Event):
-    """Numbers logged by the script, each under its own name."""
+    """The script has logged numbers."""
 
     step: int
+    values: Mapping[str, float]
+    """By the names that the script has given them."""
 
 
 @event(Kind.HELD_OUT)

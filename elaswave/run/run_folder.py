@@ -1,6 +1,6 @@
 """A run's folder: its name, how it is created and found, and the small files that all processes know in it.
 
-runs/<utc>-<name>/{config.json, began, events/*.jsonl}
+runs/<utc>-<name>/{name, config.json, began, events/*.jsonl}
 runs/<utc>-<name>-training-2/     a script's second training
 runs/latest -> the newest
 
@@ -10,6 +10,7 @@ hosts' clocks may differ.
 
 import calendar
 import contextlib
+import errno
 import json
 import os
 import re
@@ -34,6 +35,7 @@ PARENT_VARIABLE = "ELASWAVE_RUNS"  # takes the place of `RUNS`
 RUNS = "runs"  # default parent of all run folders
 STAMP = "%Y%m%d-%H%M%S"
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
+LATER_S_MAX = 1000  # by which the time in a folder's name may be later, because other runs have the seconds before
 LISTED_RUNS_MAX = 3  # in the error about an unknown name
 LATER_TRAINING = "-training-"
 """The suffix, before the number, in the names of the run folders of a script's later trainings; they lie beside the
@@ -42,6 +44,7 @@ NO_ID = "none"  # torchrun's name for a job without `--rdzv-id`
 
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
+NAME_FILE = "name"  # the job's name as it was given; the folder's name can't have every character
 NO_ID_FILE = "no_rdzv_id"  # the folder is named after the job's program, and the job's own name is `NO_ID`
 PROBATION_FILE = "probation"  # exists during the first steps: so long a failed job may fall back
 FIXED_PLACES_FILE = "fixed_places"  # see `fix_places`
@@ -64,15 +67,25 @@ def utc_stamp(wall_s: float) -> str:
 
 
 def name_of(folder: Path | None) -> str:
-    """Return the `name` that `create` got for this folder; empty for any other folder."""
+    """Return the part of a run folder's name that follows its start; empty for any other folder."""
     match = None if folder is None else RUN_NAME.fullmatch(folder.name)
     return match["name"] if match else ""
 
 
 def job_name_of(folder: Path) -> str:
-    """Return the name by which a job finds its earlier runs: that of its folder, but see `NO_ID_FILE`."""
+    """Return the name by which a job finds its earlier runs, given the run folder of any of its trainings."""
     first = of_first_training(folder)
-    return NO_ID + folder.name.removeprefix(first.name) if os.path.exists(first / NO_ID_FILE) else name_of(folder)
+    return NO_ID if os.path.exists(first / NO_ID_FILE) else _given_name(first) or name_of(first)
+
+
+def is_same_job(folder: Path, other: Path) -> bool:
+    """Return whether two run folders are of jobs with one name, and of the same training of their scripts."""
+    first, other_first = of_first_training(folder), of_first_training(other)
+    if folder.name.removeprefix(first.name) != other.name.removeprefix(other_first.name):
+        return False
+    if None in (_given_name(first), _given_name(other_first)):  # then only the folder's name is known
+        return _safe_name(job_name_of(first)) == _safe_name(job_name_of(other_first))
+    return job_name_of(first) == job_name_of(other_first)
 
 
 def of_first_training(folder: Path) -> Path:
@@ -100,7 +113,9 @@ def of_torchrun(run_id: str, started: str, environ: Mapping[str, str]) -> Path:
 
 
 def _safe_name(name: str) -> str:
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-.") or "run"
+    """Return a job's name as a part of a folder's name, which doesn't end like that of a later training."""
+    safe = re.sub(r"[^\w.-]+", "-", name).strip("-.") or "run"
+    return re.sub(r"\btraining-(\d+)$", r"training_\1", safe)
 
 
 # -- creating --------------------------------------------------------------------------------------------------
@@ -114,16 +129,15 @@ def future_folder(parent: Path, name: str) -> Path:
 def create(
     parent: Path, name: str, *, option: str = "run.folder", wall_s: float | None = None, space_bytes: int = SPACE_BYTES
 ) -> Path:
-    """Create `parent/<utc>-<name>`, check that it is writable, and point `parent/latest` at it.
+    """Create `parent/<utc>-<name>`, and point `parent/latest` at it.
 
     `option` is the setting that chooses another parent, for the error; `space_bytes` must be free on the disk.
     """
     wall_s = SYSTEM.wall() if wall_s is None else wall_s
-    started = utc_stamp(_not_before_earlier_runs(wall_s, parent / f"{utc_stamp(wall_s)}-{_safe_name(name)}"))
     try:
         parent.mkdir(parents=True, exist_ok=True)
-        folder = _make_new(parent, f"{started}-{_safe_name(name)}")
-        _check_writable(folder)
+        folder = _make_new(wall_s, lambda started: parent / f"{started}-{_safe_name(name)}")[1]
+        write_name(folder, name)
     except OSError as error:
         problem = f"no run folder can be made there ({error.strerror}); choose another place"
         raise ConfigError(option, str(parent), problem) from error
@@ -137,17 +151,21 @@ def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
 
     That is `wall_s`, or some seconds later if other jobs have that name. `folder_of` gives the folder for a start time.
     """
+    try:
+        return _make_new(wall_s, folder_of)[0]
+    except OSError:  # the folder was made before the start, or `ensure` tells the user
+        return utc_stamp(wall_s)
+
+
+def _make_new(wall_s: float, folder_of: Callable[[str], Path]) -> tuple[str, Path]:
+    """Create the folder of the first free second from `wall_s` on, and return that second as text, and the folder."""
     wall_s = _not_before_earlier_runs(wall_s, folder_of(utc_stamp(wall_s)))
-    for later_s in range(60):
+    for later_s in range(LATER_S_MAX):
         started = utc_stamp(wall_s + later_s)
-        try:
+        with contextlib.suppress(FileExistsError):
             folder_of(started).mkdir(parents=True)
-        except FileExistsError:
-            continue
-        except OSError:
-            break  # `ensure` tells the user
-        return started
-    return utc_stamp(wall_s)
+            return started, folder_of(started)
+    raise FileExistsError(errno.EEXIST, "too many runs of this name start at once")
 
 
 def _not_before_earlier_runs(wall_s: float, folder: Path) -> float:
@@ -197,22 +215,6 @@ def point_latest(folder: Path) -> None:
         write_file(folder.parent / "latest", lambda link: link.symlink_to(folder.name, target_is_directory=True))
 
 
-def _make_new(parent: Path, name: str) -> Path:
-    """Create and return a new folder of this name, with a number as a suffix if the name is taken."""
-    for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
-        folder = parent / (name + suffix)
-        with contextlib.suppress(FileExistsError):
-            folder.mkdir()
-            return folder
-    raise LaunchError(f"{parent / name} and 998 numbered folders of that name already exist; remove some")
-
-
-def _check_writable(folder: Path) -> None:
-    probe = folder / ".probe"
-    probe.write_bytes(b"x" * 4096)
-    probe.unlink()
-
-
 # -- finding ---------------------------------------------------------------------------------------------------
 
 
@@ -235,14 +237,14 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
         parents.append(Path(parent_of_torchrun))
     runs = [path for folder in parents if folder.is_dir() for path in folder.iterdir() if name_of(path)]
     candidates = [folder / name for folder in parents]
-    candidates += [run for run in runs if name_of(run) == str(name)]
+    candidates += [run for run in runs if (_given_name(run) or name_of(run)) == str(name)]
     newest_first = sorted(filter(Path.is_dir, candidates), key=lambda path: path.resolve().name, reverse=True)
     for candidate in (Path(name), *newest_first):
         if (candidate / EVENTS_FOLDER).is_dir():
             return candidate
         if candidate.is_dir() and name_of(candidate.resolve()):
             raise ConfigError("run", str(name), "has no events: it is about to start, or was stopped before")
-    known_names = [known_name for run in runs for known_name in (run.name, name_of(run))]
+    known_names = [known_name for run in runs for known_name in (run.name, _given_name(run) or name_of(run))]
     newest = ", ".join(sorted((run.name for run in runs), reverse=True)[:LISTED_RUNS_MAX])
     hint = f"the newest: {newest}" if newest else "start one with `elaswave run`"
     remedy = did_you_mean(str(name), known_names).strip() or hint
@@ -270,6 +272,17 @@ def describe_trainings(folder: Path) -> str:
 
 
 # -- its files -------------------------------------------------------------------------------------------------
+
+
+def write_name(folder: Path, name: str) -> None:
+    write_file(folder / NAME_FILE, lambda path: path.write_bytes(os.fsencode(name)))
+
+
+def _given_name(folder: Path) -> str | None:
+    try:
+        return os.fsdecode((folder / NAME_FILE).read_bytes())
+    except OSError:
+        return None
 
 
 def read_config(folder: Path) -> Mapping[str, Any]:

@@ -15,6 +15,7 @@ from torch.distributed.elastic.rendezvous.api import (
     RendezvousStoreInfo,
 )
 
+from elaswave.base import patient_reads
 from elaswave.base.clock import Deadline
 from elaswave.base.log import agent_log
 from elaswave.errors import LaunchError
@@ -129,6 +130,8 @@ class ElasticRendezvous(RendezvousHandler):
         self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
         if self._program_name:
             (folder / run_folder.NO_ID_FILE).touch()
+        elif not self._known_folder:
+            patient_reads.wait_out(lambda: run_folder.write_name(folder, self.get_run_id()))
         self._monitor.start(folder)
         os.environ.update(service.worker_env() | variables_for_workers(self.settings))
         os.environ[run_folder.RUN_FOLDER_VARIABLE] = str(folder)

@@ -42,7 +42,6 @@ another secret or name. The message names that process if possible, and the runn
 
 import argparse
 import inspect
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -174,4 +173,4 @@ def name_of_program(flags: TorchrunFlags) -> str:
         path, overrides = split_command(flags.training_script_args, TRAINER_MODULE)
         run = load(path, overrides).run
         name = run.name if "name" in run.model_fields_set else Path(path).stem
-    return re.sub(r"training\W+(?=\d)", "training_", name[:NAME_MAX])  # see `LATER_TRAINING`
+    return name[:NAME_MAX]

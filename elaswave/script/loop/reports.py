@@ -125,7 +125,7 @@ class Reports:
                     digest=f"{weight_digests.total:016x}" if is_exact else None
                 )  # fast sums give other bits in every run
             if logged:
-                member.recorder.emit(Metrics, step=step.number, **logged)
+                member.recorder.emit(Metrics, step=step.number, values=logged)
 
         when_counted(write_events)
         if not is_exact or weight_digests.are_known:

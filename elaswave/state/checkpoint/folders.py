@@ -40,7 +40,7 @@ from urllib.request import url2pathname
 from elaswave.base import files
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.run.run_folder import RUN_NAME, job_name_of
+from elaswave.run.run_folder import RUN_NAME, is_same_job
 from elaswave.state.checkpoint import lease, remote, storage
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, check_manifest, read_manifest
 from elaswave.state.checkpoint.remote import is_remote
@@ -307,9 +307,7 @@ def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     paths = run_folder.resolve().parent.iterdir()
     runs = [path for path in paths if RUN_NAME.fullmatch(path.name) and path.is_dir() and not path.is_symlink()]
     earlier = [(order, run) for run in runs if (order := _run_order(run.name)) < _run_order(run_folder.name)]
-    return [
-        run for _, run in sorted(earlier, reverse=True) if not same_name or job_name_of(run) == job_name_of(run_folder)
-    ]
+    return [run for _, run in sorted(earlier, reverse=True) if not same_name or is_same_job(run, run_folder)]
 
 
 def may_resume(resume: str, folder: str, run_folder: Path | None) -> bool:

@@ -9,6 +9,8 @@ from elaswave.cli.main import main
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.faults import checker
+from elaswave.reports.live_server import RunPages
+from elaswave.reports.runs import write_report
 from elaswave.run.run_folder import describe_trainings, find_run
 
 
@@ -39,6 +41,15 @@ def test_report_writes_three_files_and_prints_the_table(runs, capsys):
         "report.json",
         "trace.json",
     ]
+
+
+def test_a_file_name_that_is_no_utf_8_is_escaped_in_the_report_and_the_live_page(runs):
+    made = MadeUpRun()
+    made.emit("error", 0, message="cannot read caf\udce9.txt")
+    write_run(runs / "odd", made.events, CONFIG)
+    write_report(runs / "odd")
+    assert "caf\\udce9.txt" in (runs / "odd" / "report.html").read_text()
+    assert b"caf\\udce9.txt" in RunPages(runs / "odd").answer("/live")[1]
 
 
 def test_all_trainings_of_a_script_are_named(runs, capsys, monkeypatch):

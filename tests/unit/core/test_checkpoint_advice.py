@@ -75,3 +75,12 @@ def test_one_of_several_trainings_of_a_script_is_resumed_with_auto(tmp_path: Pat
     monkeypatch.setenv(exit_report.NODE_SOCKET, "there")
     with pytest.raises(ConfigError, match="with 'auto', each finds its own"):
         check_resume(from_mapping({"checkpoint": {"resume": str(saved)}}), 0)
+
+
+@pytest.mark.parametrize("folder", ["llm-training-2027/saved", "training-2"])
+def test_a_folder_of_the_user_is_no_later_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str):
+    monkeypatch.setenv(exit_report.NODE_SOCKET, "there")
+    config = from_mapping({"checkpoint": {"resume": str(written(tmp_path / folder, 5, NAME))}})
+    check_resume(config, 0)
+    with pytest.raises(ConfigError, match="another training"):  # the first one has taken it
+        check_resume(config, 1)

@@ -77,3 +77,22 @@ def test_torchrun_is_told_of_a_full_disk_and_where_else_to_go(tmp_path: Path, mo
     old = tmp_path / "old"
     (old / "events").mkdir(parents=True)
     assert run_folder.ensure(old, 0) == old, "a node that comes back to its job is not turned away"
+
+
+NAMES = ("базовый", "большой", "run", "☃", "a b", "a-b", "a/b", "a", "a-2", "pre", "pre-training-2", "pre-training_2")
+
+
+def test_a_job_finds_the_runs_of_its_name_and_no_others(tmp_path: Path):
+    names = (*NAMES, "training-2", "pre-training", "caf\udce9")
+    earlier, later = ({name: run_folder.create(tmp_path, name, wall_s=0) for name in names} for _ in range(2))
+    for name, folder in later.items():
+        (folder / run_folder.EVENTS_FOLDER).mkdir()
+        assert [other for other in names if run_folder.is_same_job(earlier[other], folder)] == [name]
+        assert run_folder.of_first_training(folder) == folder
+    assert [run_folder.find_run(name, tmp_path) for name in names] == list(later.values())
+
+
+def test_a_run_that_has_not_stored_its_name_is_known_by_its_folder(tmp_path: Path):
+    stored = tmp_path / "19700101-000000-my-run"
+    assert run_folder.is_same_job(stored, run_folder.create(tmp_path, "my run"))
+    assert not run_folder.is_same_job(stored, run_folder.create(tmp_path, "my other run"))

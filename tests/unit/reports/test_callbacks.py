@@ -1,5 +1,16 @@
 """Loggers hear of every step on one worker, callbacks of everything they have a method for."""
 
+import json
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from elaswave.core.member import Member
+from elaswave.engines.pipeline.handles import Attempt
+from elaswave.errors import ConfigError
 from elaswave.reports.sinks import CallbackSink, LoggerSink, SafeSink
 from elaswave.run.event_fields import Commit, Metrics, Recovered
 from elaswave.run.events import Recorder
@@ -40,7 +51,7 @@ def test_a_dashboard_is_opened_where_there_is_something_to_tell():
     assert not made
     recorder.emit(Recovered, lost=[0], lowest_rank=1, step=1)
     commit(recorder, 2)
-    recorder.emit(Metrics, step=2, accuracy=0.9)
+    recorder.emit(Metrics, step=2, values={"accuracy": 0.9})
     recorder.close()
     assert made[0].rows == [(2, {"loss": 0.5, "lr": 0.1}), (2, {"accuracy": 0.9})]
     assert made[0].finished
@@ -54,3 +65,35 @@ def test_a_callback_that_fails_is_left_out(capsys):
     commit(recorder, 2)
     assert watcher.seen == [1]
     assert "of the user's" in capsys.readouterr().err
+
+
+def logged(**values):
+    """Return the rows that a logger gets, and the event, if a pipeline's script logs these values in step 3."""
+    dashboard, events = Dashboard(), []
+    recorder = Recorder((LoggerSink(dashboard), SimpleNamespace(emit=events.append)), {"rank": 0, "pid": 1})
+    member = SimpleNamespace(recorder=recorder, step=3)
+    member.log_values = partial(Member.log_values, member)
+    Attempt.log(SimpleNamespace(_engine=SimpleNamespace(member=member)), **values)
+    return dashboard.rows, events[0]
+
+
+@pytest.mark.parametrize("name", ["t", "kind", "step", "rank", "worker_id", "pid", "values", "self"])
+def test_a_metric_may_have_any_name(name):
+    rows, event = logged(**{name: 8})
+    assert rows == [(3, {name: 8})]
+    assert (event["kind"], event["step"], event["rank"], event["pid"]) == ("metrics", 3, 0, 1)
+    assert event["t"] > 8
+
+
+def test_a_metric_shares_no_curve_with_a_number_of_the_job():
+    assert logged(loss=1.0, accuracy=0.5)[0] == [(3, {"logged/loss": 1.0, "accuracy": 0.5})]
+
+
+@pytest.mark.parametrize("value", [torch.tensor(0.5, requires_grad=True), torch.tensor([0.5]), np.float32(0.5)])
+def test_a_logged_tensor_is_a_number(value):
+    assert json.dumps(logged(accuracy=value)[1]["values"]) == '{"accuracy": 0.5}'
+
+
+def test_a_tensor_of_several_numbers_is_refused():
+    with pytest.raises(ConfigError, match=r"accuracy of shape \(2,\)"):
+        logged(accuracy=torch.ones(2))

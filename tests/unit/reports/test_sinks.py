@@ -24,7 +24,7 @@ def test_tensorboard_has_every_step_once_although_the_logging_worker_died(tmp_pa
         for event in events_of(run, rank):
             sink.emit(event)
         if rank in run.holders:
-            sink.emit({"t": run.now, "kind": "metrics", "rank": rank, "step": 20, "accuracy": 0.5})
+            sink.emit({"t": run.now, "kind": "metrics", "rank": rank, "step": 20, "values": {"accuracy": 0.5}})
         sink.close()
     curves = EventAccumulator(str(tmp_path / TENSORBOARD_FOLDER))
     curves.Reload()

@@ -79,10 +79,11 @@ class SharedBatches:
         if not 0 <= self._weight < math.inf:
             raise ConfigError("weigh", self._weight, "give how many tokens or samples the batch has")
 
-    def log(self, **values: float | torch.Tensor) -> None:
+    def log(self, /, **values: float | torch.Tensor) -> None:
         """Log numbers of the current batch. Each batch counts once, also if a failure has it computed again.
 
         After the loop over batches, `[name]` is their weighted mean and `total(name)` their sum, on every worker.
+        Loggers get the means, unless the name begins with `_`.
 
         Example:
             for step in job.steps(loader, batches_per_step=4):
