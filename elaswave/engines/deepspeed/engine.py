@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -24,9 +24,6 @@ from elaswave.errors import ConfigError
 from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.state.rng_resharding import key_of
 
-if TYPE_CHECKING:
-    from elaswave.engines.deepspeed.training import Training
-
 DEEPSPEED_GROUPS = Patch(
     name="deepspeed-groups",
     replaces=("deepspeed.comm.comm:cdb", "deepspeed.utils.groups:_WORLD_GROUP"),
@@ -36,10 +33,18 @@ DEEPSPEED_GROUPS = Patch(
 )
 
 
+class StepListener(Protocol):
+    """What is told how far the script is in its step."""
+
+    def on_backward(self) -> None: ...
+    def on_micro_batch(self) -> None: ...
+    def on_step(self) -> None: ...
+
+
 class EngineProxy:
     """Forwards everything to the current real engine, and is used like that: called, with `backward` and `step`."""
 
-    def __init__(self, seed: int, training: "Training") -> None:
+    def __init__(self, seed: int, training: StepListener) -> None:
         """Create the proxy without a DeepSpeed engine; `set_real` gives it one after each rebuild."""
         self._seed = seed
         self._training = training

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -21,9 +21,11 @@ from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
+from elaswave.engines.sharded.recovery.incomplete_groups import IncompleteGroups
 from elaswave.engines.sharded.snapshots.frozen_weights import replace_frozen_placeholders
 from elaswave.engines.sharded.snapshots.resharding import adapt_to_model_parallelism, layout, unit_sizes
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import ConfigError
 from elaswave.script.loop.checkpoints import saver
 from elaswave.script.loop.checkpoints.state import script_state_of
@@ -36,22 +38,12 @@ from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders,
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.schema import MASTER
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
-
 KNOWS_COMPACT = "knows_compact"  # a key of the state that older checkpoints lack
 SHARD_READER = "shard_reader"  # in a state that is resumed: returns a flat shard, given the grid and its number
 NOW_COMPACT = (
     "the checkpoint is of a release that gave sharded parameters exact sums in spite of training.numerics = 'compact'; "
     "from here on they are compact, so the last digits differ"
 )
-
-
-class AssignedParts(NamedTuple):
-    """The `numbers` of the parts that a worker writes in place of its own, as agreed in the view of this `epoch`."""
-
-    numbers: Sequence[int]
-    epoch: int
 
 
 def _byte_spans(sizes: Sequence[int]) -> list[Span]:
@@ -143,8 +135,9 @@ class ShardSaver(saver.StateSaver):
 
     in_background = True
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedTraining, incomplete_groups: IncompleteGroups) -> None:
         super().__init__(engine.member, engine.registered, dict)
+        self._incomplete_groups = incomplete_groups
         self._engine = engine
         self._framework_writer = engine.member.checkpoints.of_script  # writes the checkpoints of the script's framework
 
@@ -155,7 +148,7 @@ class ShardSaver(saver.StateSaver):
     @property
     def has_part(self) -> bool:
         """Whether this worker writes a part of the checkpoint: usually, only the first replica's workers do."""
-        assigned_parts = self._engine.incomplete_groups.assigned_checkpoint_parts()
+        assigned_parts = self._incomplete_groups.assigned_checkpoint_parts()
         return self._engine.registered.is_first_replica if assigned_parts is None else bool(assigned_parts.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
@@ -289,7 +282,7 @@ class ShardSaver(saver.StateSaver):
         state = {**common_state, **script_state_of(self._engine.loop), KNOWS_COMPACT: True}
         manifest = self._manifest(int(digest or "0", 16), state)
         # While a model-parallel group is incomplete, survivors write the failed workers' parts, too.
-        if (assigned_parts := self._engine.incomplete_groups.assigned_checkpoint_parts()) is not None:
+        if (assigned_parts := self._incomplete_groups.assigned_checkpoint_parts()) is not None:
             save_id = (
                 f"{snapshot.writers} {assigned_parts.epoch}"  # the failed worker may have begun a part of this step
             )

@@ -5,7 +5,8 @@ each. When a worker fails, the script must not see an error within its step: the
 values and counts as nothing. Then the others restore the state after the last step, resharded for one worker less, and
 the step is offered again.
 
-This module has the calls that the loop makes, in the order of a healthy job. `commit` snapshots each step; after a
+The engine has three layers, and a component knows only the layers below its own: `core`, `training`, and this
+module. It has the calls that the loop makes, in the order of a healthy job. `commit` snapshots each step; after a
 failure, the way leads through `interruption` to `recovery`.
 """
 
@@ -18,7 +19,6 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
 from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.group import Group
@@ -26,39 +26,23 @@ from elaswave.core.client import SoloClient
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.engines.sharded import startup
-from elaswave.engines.sharded.assignment import RoundAssignment
 from elaswave.engines.sharded.checkpoints import ShardSaver
-from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.fsdp.units import units_of
-from elaswave.engines.sharded.gradients.accumulation import ShardedGradients
-from elaswave.engines.sharded.gradients.loss_weighting import LossWeighting
-from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.guards import UnregisteredTensors, check_same_block
-from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
 from elaswave.engines.sharded.memory.mapped_loading import read_shards_only
 from elaswave.engines.sharded.memory.resharding_check import Fit, ReshardingMemoryCheck
 from elaswave.engines.sharded.models import ShardedModels
-from elaswave.engines.sharded.optimizers.recheck import OptimizerRecheck
-from elaswave.engines.sharded.optimizers.unsharded_steps import UnshardedSteps
 from elaswave.engines.sharded.placement import Placement
 from elaswave.engines.sharded.recovery.decisions import Recovery
 from elaswave.engines.sharded.recovery.incomplete_groups import IncompleteGroups
 from elaswave.engines.sharded.recovery.interruption import Interruption
 from elaswave.engines.sharded.recovery.restoring import Restorer
 from elaswave.engines.sharded.recovery.shard_loading import preserving_states
-from elaswave.engines.sharded.recovery.shutdown import Shutdown
-from elaswave.engines.sharded.recovery.single_worker_recheck import SingleWorkerRecheck
 from elaswave.engines.sharded.recovery.standby_check import StandbyCheck
 from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
 from elaswave.engines.sharded.recovery.state_loader import StateLoader
-from elaswave.engines.sharded.registered_objects import RegisteredObjects
-from elaswave.engines.sharded.script_tensors import ScriptTensors
 from elaswave.engines.sharded.snapshots.commit import Commit
-from elaswave.engines.sharded.snapshots.committed import CommittedShards
-from elaswave.engines.sharded.snapshots.overlap import SnapshotOverlap
-from elaswave.engines.sharded.snapshots.split_state import split_state
-from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.run.run_folder import fix_places
@@ -67,74 +51,35 @@ from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.steps.reduction import SideReport
 from elaswave.script.loop.steps.step import Step
-from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.placeholders import replace_placeholders
 
 Result = TypeVar("Result")
 
 
-class ShardedEngine(LoopEngine):
-    """The engine in which each worker has a local shard of every sharded tensor, and copies of its peers'.
-
-    Attributes:
-        grid: how the workers share the model now; `script_grid`: as the script has sharded it.
-        shards: the committed snapshot of the local shards.
-        has_begun: the first loop has begun, so there are other workers.
-        syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
-        save_together: a function that saves in place of `Job.on_stop` and the job's own checkpoint; all workers call it
-            at a stop.
-        has_lost_member: a worker has failed, and what the script computes now is invalid.
-    """
-
-    computes_alone = False
+class ShardedEngine(ShardedTraining):
+    """The engine in which each worker has a local shard of every sharded tensor, and copies of its peers'."""
 
     def __init__(self, member: Member) -> None:
         """Build the engine's components, install the default process group, and patch torch for sharded tensors.
 
         This happens before the script shards its model, so a standby may wait here for its rank and its GPU.
         """
-        self.registered = RegisteredObjects()
-        super().__init__(member, self.registered)
-        loop = self.loop
-        self.grid = Grid()
-        self.script_grid = Grid()
-        self.has_begun = False
-        self.has_lost_member = False
-        self.save_together: Callable[[], str] | None = None
-        self.syncs_within_batch = set[Any]()
-        self.shards = CommittedShards(self)
-        self.commit = Commit(self)
-        self.collectives = Collectives(self)
+        super().__init__(member)
         self.models = ShardedModels(self)
-        self.placement = Placement(self)
-        self.interruption = Interruption(self)
-        self.recovery = Recovery(self)
-        self.restorer = Restorer(self)
-        self.state_loader = StateLoader(self)
-        self.shutdown = Shutdown(self)
-        self.snapshot_overlap = SnapshotOverlap(self)
-        self.optimizer_recheck = OptimizerRecheck(self)
-        self.standby_swap = StandbySwap(self)
-        self.block_buffers = BlockBuffers()
-        self.standby_check = StandbyCheck(self)
-        self.single_worker_recheck = SingleWorkerRecheck(self)
-        self.memory_check = ReshardingMemoryCheck(self)
-        self.incomplete_groups = IncompleteGroups(self)
-        self.unsharded_tensors = UnshardedTensors(self, self.registered)
-        self.unsharded_steps = UnshardedSteps(self)
-        self.unsharded_weights = UnshardedWeights(self)
-        self.loss_weighting = LossWeighting(self)
-        self.script_tensors = ScriptTensors(self)
-        self.registered.unsharded_steps = self.unsharded_steps
-        self.unregistered = UnregisteredTensors(
-            self.registered, lambda: loop.status.is_in_step and self.can_communicate
-        )
-        self.gradients = ShardedGradients(self)
-        self.rounds = RoundAssignment(loop.workers, loop.ranks)
-        loop.gradients = self.gradients
-        loop.assignment = self.rounds
-        loop.checkpointing.saver = ShardSaver(self)
+        self.unsharded_weights = weights = UnshardedWeights(self)
+        self.memory_check = memory_check = ReshardingMemoryCheck(self)
+        self.commit = Commit(self, memory_check, weights)
+        self.state_loader = StateLoader(self, memory_check, self.models)
+        self.standby_swap = swap = StandbySwap(self)
+        self.standby_check = StandbyCheck(self, swap)
+        self.incomplete_groups = groups = IncompleteGroups(self)
+        self.placement = Placement(self, groups, swap)
+        self.interruption = Interruption(self, swap, self.state_loader, weights)
+        self.restorer = Restorer(self, memory_check)
+        self.recovery = Recovery(self, groups, memory_check, self.restorer, swap, self.state_loader, weights)
+        self.loop.gradients = self.gradients
+        self.loop.assignment = self.rounds
+        self.loop.checkpointing.saver = ShardSaver(self, groups)
         self._keep_calls: list[tuple[Any, int | None]] = []  # repeated on another engine if that takes over
         self._first_step = 0  # the first step that this worker computes in the current loop
         self._num_step_retries = 0  # how often failures have interrupted the next step
@@ -228,19 +173,6 @@ class ShardedEngine(LoopEngine):
         if has_new or has_new_data:
             workers.run_together(broadcast_new_objects)
 
-    def broadcast_common_state(self, *, source: int, loads: bool, start: int = 0) -> None:
-        """Broadcast the registered objects' state dicts from rank `source`, without sharded tensors. Collective.
-
-        Args:
-            loads: this worker loads the states that it receives.
-            start: the index of the first registered object to broadcast.
-        """
-        group = self.loop.workers.group
-        common_state, tensors, _ = split_state(self.registered.states(start), self.grid.degrees)
-        common_state = states.broadcast(group, common_state if group.rank == source else None, source)
-        if loads:
-            self.registered.load(replace_placeholders(common_state, lambda number, _: tensors[number]), start)
-
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.state_loader.load_checkpoint(stored)
 
@@ -262,7 +194,7 @@ class ShardedEngine(LoopEngine):
     def before_step(self, step: Step) -> None:
         """Prepare for a step's code: unless it is replayed, save the script's variables so that it can be repeated."""
         self.has_begun = True  # also in a replay, where torch's process group answers alone
-        self.interruption.needs_all_ranks = False  # the script may keep an evaluation's iterator
+        self.failure_site.needs_all_ranks = False  # the script may keep an evaluation's iterator
         if not self.loop.replay.is_on:
             self.loop.script.snapshot_before_step()
             self.standby_swap.begin_step()
@@ -294,15 +226,6 @@ class ShardedEngine(LoopEngine):
 
     def pending_reads(self) -> list[PendingRead]:
         return self.snapshot_overlap.pending_reads()
-
-    def confirm_results(self) -> None:
-        """Raise PeerLost if a queued collective may have failed. All workers call this before they use its result.
-
-        In a loop over batches, also check that no other worker still waits to gather or reduce a block of the model.
-        """
-        if self.rounds.all_batches:
-            check_same_block(self.member, self.loop.workers.group, "needs no further block")
-        self.member.collective_backend.prove(self.loop.workers.group)
 
     def side_reports(self) -> list[SideReport]:
         """Return what the workers add to their vote on a step's batches: whether the last snapshot has arrived."""
@@ -379,6 +302,9 @@ class ShardedEngine(LoopEngine):
         self._num_step_retries = 0
         return loop.close_step()
 
+    def snapshot_again(self, activity: str) -> None:
+        self.commit.snapshot(activity)
+
     def secure_step(self) -> None:
         """Write the checkpoints that are due. After steps 1, 2, 4, 8... of a loop, check for unprotected tensors.
 
@@ -445,7 +371,7 @@ class ShardedEngine(LoopEngine):
         """
         try:
             if self.may_stem_from_failure(error):
-                self.interruption.script_error = f"{type(error).__name__}: {error}"
+                self.failure_site.script_error = f"{type(error).__name__}: {error}"
                 self.loop.status.step_is_abandoned = True
                 self.loop.workers.recover(within_step=True)
         finally:
@@ -469,11 +395,6 @@ class ShardedEngine(LoopEngine):
 
     # -- the model and its gradients ---------------------------------------------------------------------------
 
-    @property
-    def is_on_device(self) -> bool:
-        """Whether some unit computes on an accelerator, even if its shards are offloaded."""
-        return any(unit.device != CPU for _, unit in self.registered.units)
-
     def parameters_of_backward(self) -> list[torch.Tensor]:
         """Return the parameters that backward gives gradients: FSDP2's gathered ones, and those that aren't sharded."""
         unsharded_params = [
@@ -483,13 +404,6 @@ class ShardedEngine(LoopEngine):
             *unsharded_params,
             *(parameter for parameter in self.registered.parameters() if not self.registered.is_sharded(parameter)),
         ]
-
-    def batch_weight(self) -> float | None:
-        """Return the weight of the batch that the script computes; None if another worker counts that batch."""
-        step = self.loop.status.present_step
-        if step is None or not self.rounds.adds_gradients:
-            return None
-        return self.loss_weighting.batch_weight() if self.grid.mixes_gradients else step._weight
 
     def digest_weights(self) -> Digests:
         """Return the digest of all weights, which was computed with the newest snapshot."""
@@ -508,16 +422,6 @@ class ShardedEngine(LoopEngine):
         self.registered.reshard()
 
     # -- communication; see `Collectives` ----------------------------------------------------------------------
-
-    @property
-    def can_communicate(self) -> bool:
-        """Whether the other workers run the same code now, so that they answer this worker's collectives."""
-        return (
-            self.has_begun
-            and not self.has_lost_member
-            and not self.loop.is_catching_up
-            and not self.member.has_finished
-        )
 
     def backend_groups(self) -> list[Group]:
         return self.collectives.backend_groups()
@@ -551,7 +455,6 @@ class ShardedEngine(LoopEngine):
 
     @property
     def has_incomplete_group(self) -> bool:
-        """Whether the job waits for the replacement of a worker in a model-parallel group."""
         return self.incomplete_groups.is_waiting
 
     def must_wait_for_workers(self) -> bool:

@@ -5,7 +5,7 @@ Scripts hold references to these parameters, so they remain the same objects.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
@@ -16,12 +16,10 @@ from elaswave.base.patches import Patch
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, local_slice_of
 from elaswave.engines.sharded.fsdp.unit_collectives import without_gathers
 from elaswave.engines.sharded.master_weights import all_gather_into
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import NotElastic
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 GATHERED_PARAMETERS = Patch(
     name="gathered-parameters",
@@ -69,7 +67,7 @@ def as_shards() -> Iterator[None]:
 
 
 @contextmanager
-def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifies: bool) -> Iterator[None]:
+def gathered(engine: ShardedTraining, parameters: Sequence[Any], *, main_modifies: bool) -> Iterator[None]:
     """Let sharded parameters act as unsharded ones in this context, which all workers enter together.
 
     Blocks whose parameters are all among these then need no other worker.
@@ -112,7 +110,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
         )
 
 
-def _gather(engine: "ShardedEngine", fsdp_params: Sequence[Any]) -> list[nn.Parameter]:
+def _gather(engine: ShardedTraining, fsdp_params: Sequence[Any]) -> list[nn.Parameter]:
     """Gather unsharded copies of the parameters, in the dtype in which the model computes."""
     unsharded_params = list[nn.Parameter]()
     for fsdp_param in fsdp_params:
@@ -137,7 +135,7 @@ def _gather(engine: "ShardedEngine", fsdp_params: Sequence[Any]) -> list[nn.Para
 
 
 def _broadcast_from_main(
-    engine: "ShardedEngine", fsdp_params: Sequence[Any], unsharded_params: Sequence[torch.Tensor]
+    engine: ShardedTraining, fsdp_params: Sequence[Any], unsharded_params: Sequence[torch.Tensor]
 ) -> None:
     """Copy the main worker's unsharded values into the local shards.
 

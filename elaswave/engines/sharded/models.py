@@ -2,13 +2,13 @@
 
 import gc
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.collectives.fsdp_collectives import FSDPAllGather, FSDPReduceScatter
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.fsdp.meshes import Meshes, context_of, find_unregistered_and_meshes, grid_of
 from elaswave.engines.sharded.fsdp.unit_collectives import (
     accumulate_within_batch,
@@ -20,16 +20,14 @@ from elaswave.engines.sharded.fsdp.unit_collectives import (
 from elaswave.engines.sharded.fsdp.units import Unit, block_names, units_of
 from elaswave.engines.sharded.guards import refuse_global_batch
 from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import ConfigError, NotElastic
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
-
-class ShardedModels(EngineComponent):
+class ShardedModels(EngineComponent[ShardedTraining]):
     """The link between the script's FSDP2 units and the engine."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedTraining) -> None:
         super().__init__(engine)
         self.meshes = Meshes()
 

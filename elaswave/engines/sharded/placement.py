@@ -9,18 +9,25 @@ import torch.distributed as dist
 
 from elaswave.base.grouping import grouped
 from elaswave.communicator.channel import GroupSpec
-from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_complete_groups
+from elaswave.engines.sharded.recovery.incomplete_groups import IncompleteGroups
+from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
 from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
+from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
 from elaswave.errors import Differs
 
 
 class Placement(SnapshotComponent):
     """Knows which worker has which shard, and which workers compute together."""
 
+    def __init__(self, engine: ShardedTraining, incomplete_groups: IncompleteGroups, standby_swap: StandbySwap) -> None:
+        super().__init__(engine)
+        self._incomplete_groups = incomplete_groups
+        self._standby_swap = standby_swap
+
     def layout(self) -> list[Any]:
         """Return what a new worker must know of the sharding: the script's grid, and sizes of snapshot buffers."""
-        return [astuple(self._engine.script_grid), self._engine.standby_swap.snapshot_sizes()]
+        return [astuple(self._engine.script_grid), self._standby_swap.snapshot_sizes()]
 
     def adopt_layout(self, layout: Any) -> None:
         """Adopt the `layout` of the workers that have the state; a standby also begins to allocate snapshot buffers.
@@ -75,8 +82,8 @@ class Placement(SnapshotComponent):
     def holders_of_state(self) -> list[list[str]]:
         """Return for each shard the ids of the workers that have it, as their own or as a snapshot."""
         engine = self._engine
-        if engine.incomplete_groups.plan is not None:
-            return [*map(list, engine.incomplete_groups.plan.holders)]
+        if self._incomplete_groups.plan is not None:
+            return [*map(list, self._incomplete_groups.plan.holders)]
         workers = self._loop.workers
         grid = engine.grid
         routes = copy_routes(workers.domains_of(workers.ids), self._shards.copies, grid)

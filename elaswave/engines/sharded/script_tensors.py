@@ -4,21 +4,20 @@ import weakref
 from collections.abc import Iterator
 from itertools import islice
 from types import FrameType, ModuleType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 
+from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import storage_and_offset
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
 from elaswave.errors import NotElastic, with_remedy
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import COPIED_MAX, is_plain
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 NAMES_MAX = 3
 HAS_SHARD_SHAPE = (
@@ -43,7 +42,8 @@ class _TensorVersion(NamedTuple):
 class ScriptTensors:
     """Watches the script's plain tensors between steps. It reads no values, so it doesn't wait for a device."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, shards: CommittedShards) -> None:
+        self._shards = shards
         self._engine = engine
         self._shard_shapes = set[torch.Size]()
         self._versions = dict[str, _TensorVersion]()
@@ -108,7 +108,7 @@ class ScriptTensors:
         A variable of the script counts unless it is assigned anew.
         """
         engine = self._engine
-        snapshotted = {storage_and_offset(local_shard_of(tensor)) for tensor in engine.shards.tensors()}
+        snapshotted = {storage_and_offset(local_shard_of(tensor)) for tensor in self._shards.tensors()}
         for container in engine.loop.script.reachable_objects():
             if container.path.endswith("._buffers"):  # part of a module's state
                 continue

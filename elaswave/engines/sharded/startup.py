@@ -1,18 +1,15 @@
 """Prepares a worker and torch before the script shards its model."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_patches
 from elaswave.engines.sharded.collectives.process_group import JobGroup
 from elaswave.engines.sharded.fsdp.default_group import launcher_variable, make_group
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import PeerLost
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.run_folder import has_begun, has_fixed_places
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 
 def wait_for_rank(member: Member) -> None:
@@ -25,7 +22,7 @@ def wait_for_rank(member: Member) -> None:
         _ = member.device  # a spare waits for its GPU here: `fully_shard` binds a model to the current one for good
 
 
-def make_default_group(engine: "ShardedEngine") -> None:
+def make_default_group(engine: ShardedTraining) -> None:
     """Make the job's workers torch's default process group."""
     member = engine.member
     loop = engine.loop
@@ -38,7 +35,7 @@ def make_default_group(engine: "ShardedEngine") -> None:
     make_group(JobGroup(engine, rank, size))
 
 
-def patch_torch(engine: "ShardedEngine") -> None:
+def patch_torch(engine: ShardedTraining) -> None:
     """Replace the functions of torch that would depend on the number of workers, or wait for all of them."""
     torch_patches.patch_distribute_tensor()
     torch_patches.patch_random_init()

@@ -16,22 +16,21 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import numpy as np
 import torch
 
 from elaswave.base.kernels import in_torch, loops
 from elaswave.communicator.reports import Summary
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.fsdp.dtensors import local_of
 from elaswave.engines.sharded.registered_objects import RegisteredObjects
 from elaswave.errors import NotElastic
 from elaswave.script.assigned import assigned
 from elaswave.state.numerics.digests import flat
 from elaswave.state.placeholders import is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 Result = TypeVar("Result")
 HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up without rounding
@@ -48,8 +47,9 @@ class UnshardedTensors:
         receivers: ids of workers that alone have got unsharded tensors since the last step.
     """
 
-    def __init__(self, engine: "ShardedEngine", registered: RegisteredObjects) -> None:
+    def __init__(self, engine: ShardedCore, registered: RegisteredObjects, collectives: Collectives) -> None:
         """Begin outside of any gather or checkpoint; the class describes the attributes."""
+        self._collectives = collectives
         self._engine = engine
         self._registered = registered
         self.repeats = self.writes = False
@@ -108,7 +108,7 @@ class UnshardedTensors:
 
         def all_reduce() -> list[list[float]]:
             activity = f"{description} of sharded tensors"
-            reports = engine.collectives.communicate(
+            reports = self._collectives.communicate(
                 lambda: engine.loop.workers.exchange(activity, numbers=Summary(local_values(), merge))
             )
             if reports is None:
@@ -118,7 +118,7 @@ class UnshardedTensors:
         if engine.loop.status.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._registered.units):
             reason = f"{description} of the batches of all workers, which depends on their number"
             raise NotElastic("dp_mesh_dims", "the model", reason, "compute it of to_local()")
-        engine.collectives.check_not_ended("the norm or sum of a sharded tensor")
+        self._collectives.check_not_ended("the norm or sum of a sharded tensor")
         return local_values() if engine.member.has_finished else self._run_with_retries(all_reduce)
 
     def _local_values(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -137,7 +137,7 @@ class UnshardedTensors:
         workers = self._engine.loop.workers
 
         def attempt() -> tuple[set[str], Result]:
-            self._engine.collectives.check_all_do("gathers whole tensors")
+            self._collectives.check_all_do("gathers whole tensors")
             return {*workers.ids[:1]} if only_first_gets else set(), work()
 
         receivers, result = self._run_with_retries(attempt)
@@ -154,7 +154,7 @@ class UnshardedTensors:
         engine = self._engine
 
         def attempt() -> Result | None:
-            engine.collectives.check_all_do("writes a distributed checkpoint")
+            self._collectives.check_all_do("writes a distributed checkpoint")
             if not engine.can_communicate:
                 return None
             self.writes = True
@@ -167,7 +167,7 @@ class UnshardedTensors:
             finally:
                 self.writes = False
 
-        engine.collectives.check_not_ended("dcp.save")
+        self._collectives.check_not_ended("dcp.save")
         return write() if engine.member.has_finished else self._run_with_retries(attempt)
 
     def _run_with_retries(self, work: Callable[[], Result]) -> Result:

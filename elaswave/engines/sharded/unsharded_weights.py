@@ -7,7 +7,7 @@ or has finished its batch, adds zeros. So what a batch adds to the sums doesn't 
 
 from collections import defaultdict
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
@@ -17,11 +17,9 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.core.collective_backend import gather_rows
 from elaswave.engines.sharded.fsdp.units import trained_params
 from elaswave.engines.sharded.master_weights import Bucket, Master, all_gather_into
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.state.numerics.collectives import CollectiveGroup
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 NO_BUCKET = -1
 
@@ -33,7 +31,7 @@ class UnshardedWeights:
     models.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedTraining) -> None:
         """Begin without buckets, and hook all optimizer steps, after which the updated weights are all-gathered."""
         self._engine = engine
         self._buckets = list[Bucket]()
@@ -97,7 +95,7 @@ class UnshardedWeights:
         if not self._masters:
             return
         engine = self._engine
-        own_flags = [any(master.is_stale for master in self._masters), engine.interruption.is_restored]
+        own_flags = [any(master.is_stale for master in self._masters), engine.failure_site.is_restored]
         is_stale, self._is_gather_deferred = map(
             any, zip(*gather_rows(engine.loop.workers.group, own_flags), strict=True)
         )

@@ -15,7 +15,6 @@ a step for NCCL only if no collective of a GPU's tensors has passed through the 
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -24,9 +23,7 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Messages
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.core.collective_backend import Carrying, Via
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.engines.sharded.core import ShardedCore
 
 GATHERED_BYTES_MAX = 1 << 20  # up to this size of all addends, one gather is faster than the two halves of a sum
 
@@ -48,7 +45,7 @@ def _copy_from_rank(rank: int, by_rank: Sequence[torch.Tensor], out: torch.Tenso
 class BackendGroup:
     """The operations of a `Group` of several workers, for contiguous tensors on any device. They raise PeerLost."""
 
-    def __init__(self, engine: "ShardedEngine", group: Group) -> None:
+    def __init__(self, engine: ShardedCore, group: Group) -> None:
         """Wrap a `group` of workers, so that its collectives on device tensors use the collective backend."""
         self._engine = engine
         self._group = group

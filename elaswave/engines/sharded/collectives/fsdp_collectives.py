@@ -2,7 +2,7 @@
 
 import weakref
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -11,15 +11,13 @@ from elaswave.base.device import CPU
 from elaswave.engines.sharded.fsdp.unit_collectives import AllGather, ReduceScatter, dtype_if_reduced
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.memory.block_buffers import BlockBuffers
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.engines.sharded.training import ShardedTraining
 
 
 class FSDPAllGather(AllGather):
     """Takes the place of FSDP2's collective that gathers the weights of a unit."""
 
-    def __init__(self, engine: "ShardedEngine", module: Any, name: str) -> None:
+    def __init__(self, engine: ShardedTraining, module: Any, name: str) -> None:
         self._engine = engine
         self._module = weakref.ref(module)  # weak, as the module holds this object
         self._name = name
@@ -34,8 +32,8 @@ class FSDPAllGather(AllGather):
 
         During a `SingleWorkerRecheck`, only the checking worker gets the weights.
         """
-        single_worker_recheck = self._engine.single_worker_recheck
-        if single_worker_recheck.is_on and single_worker_recheck.gather(self._module(), input_tensor, output_tensor):
+        recheck = self._engine.single_worker_recheck
+        if self._engine.collectives.is_alone and recheck.gather(self._module(), input_tensor, output_tensor):
             return
         device = output_tensor.device
         self._engine.collectives.check_all_do(f"uses the sharded module {self._name} outside of job.share")

@@ -5,7 +5,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,10 +16,8 @@ from elaswave.engines.sharded.collectives.backend_group import BackendGroup
 from elaswave.engines.sharded.collectives.side_stream import PostedMessages, run_in_side_stream
 from elaswave.engines.sharded.fsdp.default_group import in_backward, name_of_group
 from elaswave.engines.sharded.grid import ALL
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import NotElastic, PeerLost
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 PICKLED_NONE = pickle.dumps(None)
 
@@ -81,7 +79,7 @@ class JobGroup(ElasticProcessGroup):
     Within a step, operations never fail: if a worker fails, they return at once with invalid values, see `FakeGroup`.
     """
 
-    def __init__(self, engine: "ShardedEngine", rank: int, size: int, axes: str | None = ALL) -> None:
+    def __init__(self, engine: ShardedTraining, rank: int, size: int, axes: str | None = ALL) -> None:
         """Create the process group of the ranks along `axes` of the grid; None stands for a group that is refused."""
         dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
         self._weak_engine = weakref.ref(engine)  # torch's caches keep groups for good, and an engine keeps its model
@@ -90,7 +88,7 @@ class JobGroup(ElasticProcessGroup):
         self._axes = axes
 
     @property
-    def _engine(self) -> "ShardedEngine":
+    def _engine(self) -> ShardedTraining:
         """The engine of this group; raises NotElastic if its job has ended and it has been freed."""
         if (engine := self._weak_engine()) is None:
             reason = "needs the workers of a job that has ended"
@@ -203,7 +201,7 @@ class JobGroup(ElasticProcessGroup):
         try:
             return operation(self, *arguments)
         except PeerLost:
-            self._engine.interruption.note_failure()
+            self._engine.note_loss()
             if self._engine.unsharded_tensors.writes:
                 raise
             return operation(self, *arguments)

@@ -1,7 +1,7 @@
 """Runs collectives for a script with a sharded model, and hides a worker's failure from that script."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
@@ -9,30 +9,45 @@ from elaswave.base.device import CPU
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Messages
 from elaswave.engines.sharded.collectives.side_stream import PostedMessages
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.guards import check_same_block
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.script.assigned import assigned
 from elaswave.state.numerics.collectives import CollectiveGroup
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
-
 Result = TypeVar("Result")
 
 
-class Collectives(EngineComponent):
+class Collectives(EngineComponent[ShardedCore]):
     """The communication among the workers of a sharded model, with checks that they all do the same.
 
     Attributes:
         wants_only_shapes: collectives only need to return the right shapes; see `for_shapes`.
+        has_communicated: the script has communicated in this step, outside of the batches.
+        is_sending_shard: this worker sends a shard to the single worker that recomputes a batch.
         posted: by axes, the last sends and receives that a batch has begun.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore) -> None:
         super().__init__(engine)
         self.wants_only_shapes = False
+        self.has_communicated = False
+        self.is_sending_shard = False
         self.posted = dict[str, PostedMessages]()
+
+    @property
+    def has_single_checker(self) -> bool:
+        """Whether the current round of batches is a check that only one worker computes."""
+        return (
+            self._engine.rounds.is_recheck
+            and self._loop.status.is_computing
+            and self._loop.checks.rechecks.checker is not None
+        )
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether such a check is under way, with this worker as the checker or as a sender of shards."""
+        return self.is_sending_shard or (self.has_single_checker and self._loop.status.open_batch is not None)
 
     def communicate(self, operation: Callable[[], Result]) -> Result | None:
         """Run `operation`, which communicates, and return its result; return None if a worker has failed.
@@ -41,12 +56,12 @@ class Collectives(EngineComponent):
         """
         engine = self._engine
         # Once a step has communicated outside of its batches, a standby can no longer join that step.
-        engine.standby_swap.has_communicated |= not self._loop.status.is_computing
-        if engine.can_communicate and not engine.single_worker_recheck.is_on:
+        self.has_communicated |= not self._loop.status.is_computing
+        if engine.can_communicate and not self.is_alone:
             try:
                 return operation()
             except PeerLost:
-                engine.interruption.note_failure()
+                engine.note_loss()
         return None
 
     def group_along(self, axes: str) -> Group:
@@ -56,7 +71,7 @@ class Collectives(EngineComponent):
         batches.
         """
         engine = self._engine
-        engine.standby_swap.has_communicated |= not self._loop.status.is_computing
+        self.has_communicated |= not self._loop.status.is_computing
         spans_all_workers = engine.grid.stride(axes)[0] == engine.grid.size
         return self._loop.workers.group if spans_all_workers else self._member.communicator.group(axes)
 

@@ -1,25 +1,24 @@
 """The gradient sums of a sharded model, and the digests by which its batches are compared."""
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from collections.abc import Callable, Sequence
+from typing import cast
 
 from torch import nn
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.communicator.group import Group
 from elaswave.config import Numerics
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.gradients.combined_sums import CombinedSums
 from elaswave.engines.sharded.gradients.sharded_sums import ShardedSums, axes_with_direct_sends
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
 from elaswave.errors import PeerLost
 from elaswave.script.loop.gradients.rank_gradients import RETAINED_MAX
 from elaswave.script.loop.gradients.sums import Gradients
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.placeholders import is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
-
 
 INJECTED = (
     ". Or a loss injects its own gradient, which context and expert parallelism can't weigh: add it to the loss that "
@@ -30,9 +29,18 @@ INJECTED = (
 class ShardedGradients(Gradients):
     """The gradient sums of a job that has both plain and sharded parameters."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(
+        self,
+        engine: ShardedCore,
+        collectives: Collectives,
+        shards: CommittedShards,
+        batch_weight: Callable[[], float | None],
+    ) -> None:
         """Set up gradient accumulation, and tell the collective backend which workers it must connect directly."""
         super().__init__(engine.registered, engine.member.config.training.numerics)
+        self._collectives = collectives
+        self._shards = shards
+        self._batch_weight = batch_weight
         self._engine = engine
         # digests of the sums after each of the determinism check's two computations
         self._determinism_digests = list[Digests]()
@@ -40,7 +48,7 @@ class ShardedGradients(Gradients):
         self._num_elements = 0  # elements of all trained parameters
         self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # the cache of `_axes_with_direct_sends`
         engine.member.collective_backend.set_partners(
-            lambda group: engine.shards.remote_snapshot_peers(group.members), self._is_all_to_all
+            lambda group: self._shards.remote_snapshot_peers(group.members), self._is_all_to_all
         )
 
     def _axes_with_direct_sends(self) -> list[str]:
@@ -48,7 +56,7 @@ class ShardedGradients(Gradients):
         engine = self._engine
         members = engine.loop.workers.ids
         if members not in self._with_direct_sends:
-            nodes = engine.shards.snapshots.nodes()
+            nodes = self._shards.snapshots.nodes()
             self._with_direct_sends = {members: axes_with_direct_sends(engine.grid, nodes, engine.registered.rank)}
         return self._with_direct_sends[members]
 
@@ -64,7 +72,7 @@ class ShardedGradients(Gradients):
         grid = engine.grid
         all_to_all_axes = *grid.inner_axes, *(self._axes_with_direct_sends() if engine.member.is_exact else ())
         return any(
-            grid.stride(axes)[0] > 1 and group.members == engine.collectives.group_along(axes).members
+            grid.stride(axes)[0] > 1 and group.members == self._collectives.group_along(axes).members
             for axes in all_to_all_axes
         )
 
@@ -87,9 +95,9 @@ class ShardedGradients(Gradients):
             self.numerics,
             sharded_fsdp_params,
             exponents[num_unsharded:],
-            engine.collectives.run_collective,
+            self._collectives.run_collective,
             lambda: engine.grid,
-            engine.batch_weight,
+            self._batch_weight,
             lambda: engine.loop.checks.rechecks.wants_audit,
             self._axes_with_direct_sends,
         )

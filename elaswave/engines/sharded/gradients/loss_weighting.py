@@ -22,21 +22,19 @@ call `loss.backward()`.
 import statistics
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 
 from elaswave.base.patches import Patch
 from elaswave.core.collective_backend import gather_json
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.fsdp.default_group import in_backward
 from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward
 from elaswave.engines.sharded.gradients.sharded_sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.state.placeholders import is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 WEIGHTED_BACKWARD = Patch(
     name="weighted-backward",
@@ -63,7 +61,7 @@ class BatchWeights(NamedTuple):
     factor: float
 
 
-class LossWeighting(EngineComponent):
+class LossWeighting(EngineComponent[ShardedCore]):
     """Wraps `torch.autograd.backward`, so that each loss is scaled by its share of the group's mean weight.
 
     The engine's hooks, such as `after_batch`, call the methods of the same name.
@@ -72,9 +70,10 @@ class LossWeighting(EngineComponent):
         tell_factor: a callback that gets the factor of a batch's losses, before each backward pass.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives) -> None:
         """Begin with torch's own `backward`; `before_loop` wraps it if the job needs that."""
         super().__init__(engine)
+        self._collectives = collectives
         self._torch_backward: Callable[..., None] | None = None
         self._weights: BatchWeights | None = None
         self.tell_factor: Callable[[float], None] = lambda _: None
@@ -153,7 +152,7 @@ class LossWeighting(EngineComponent):
         except Exception:
             # A worker's failure may have caused the error. This finds such a failure, and `can_communicate` becomes
             # false.
-            engine.collectives.communicate(lambda: engine.member.collective_backend.confirm(self._loop.workers.group))
+            self._collectives.communicate(lambda: engine.member.collective_backend.confirm(self._loop.workers.group))
             if engine.can_communicate:
                 raise
             reset_forward_backward(engine.registered.units)
@@ -174,9 +173,9 @@ class LossWeighting(EngineComponent):
         step = self._loop.status.present_step
         if self._weights is None and step is not None:
             own_weight = None if engine.rounds.is_padding else step._weight
-            engine.collectives.launch_posted()
-            if group_weights := engine.collectives.communicate(
-                lambda: gather_json(engine.collectives.group_along("partners"), own_weight)
+            self._collectives.launch_posted()
+            if group_weights := self._collectives.communicate(
+                lambda: gather_json(self._collectives.group_along("partners"), own_weight)
             ):
                 mean = statistics.mean(weight for weight in group_weights if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0

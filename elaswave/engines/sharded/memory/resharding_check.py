@@ -14,11 +14,12 @@ from enum import IntEnum
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
 from elaswave.core.collective_backend import gather_json
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.snapshots.flat_shards import largest_shard
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 from elaswave.state.placeholders import is_sharded
 
@@ -60,7 +61,7 @@ def fit_of(new: Footprint, measured: Footprint, free_bytes: int) -> Fit:
     return Fit.STATE if MARGIN * state_growth <= free_bytes + measured.sums_bytes else Fit.NOTHING
 
 
-class ReshardingMemoryCheck(EngineComponent):
+class ReshardingMemoryCheck(EngineComponent[ShardedTraining]):
     """Estimates from the peak memory of past steps whether the current workers' shards fit on their devices.
 
     Attributes:

@@ -4,7 +4,6 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -21,18 +20,16 @@ from elaswave.engines.sharded.master_weights import Master
 from elaswave.engines.sharded.memory.estimates import ModelSize, connection_bytes
 from elaswave.engines.sharded.memory.verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
 from elaswave.engines.sharded.snapshots.copy_routes import copy_routes
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.status import this_worker
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
-
-def check_hosts(engine: "ShardedEngine") -> None:
+def check_hosts(engine: ShardedTraining) -> None:
     """Raise ConfigError if the snapshots exceed a machine or a container. Collective."""
     workers = engine.loop.workers
     view = engine.member.view
-    if view is None or len(engine.placement.able_to_compute(workers.ids)) < len(workers.ids):
+    if view is None or len(engine.able_to_compute(workers.ids)) < len(workers.ids):
         return  # a model-parallel group is incomplete, so the grid is not known yet
     is_pinned = engine.member.device != devices.CPU
     swap_bytes = 0 if is_pinned else limits.swap_space()
@@ -60,7 +57,7 @@ def check_hosts(engine: "ShardedEngine") -> None:
     )
 
 
-def check_devices(engine: "ShardedEngine") -> None:
+def check_devices(engine: ShardedTraining) -> None:
     """Raise ConfigError if a step exceeds a device's memory. Collective.
 
     An unedited script gets compact gradient sums instead, where these help.
@@ -85,7 +82,7 @@ def check_devices(engine: "ShardedEngine") -> None:
         _apply_verdict(engine, judge)
 
 
-def _nccl_bytes(engine: "ShardedEngine", device: torch.device) -> int:
+def _nccl_bytes(engine: ShardedTraining, device: torch.device) -> int:
     """Estimate the memory of NCCL's connections on a device of the largest node; 0 if the job doesn't use NCCL."""
     if resolve(engine.member.config.elasticity.collectives, device) is not Collectives.NCCL:
         return 0
@@ -96,7 +93,7 @@ def _nccl_bytes(engine: "ShardedEngine", device: torch.device) -> int:
     return connection_bytes(shards, mp_size, per_node, engine.gradients.numerics)
 
 
-def _num_shards(engine: "ShardedEngine") -> int:
+def _num_shards(engine: ShardedTraining) -> int:
     """Return the number of shards to judge by: at least as many as the script has asked for.
 
     So a failure at the start can't make the job choose other gradient sums, which would change its results.
@@ -104,7 +101,7 @@ def _num_shards(engine: "ShardedEngine") -> int:
     return max(engine.grid.shards, engine.script_grid.shards)
 
 
-def _apply_verdict(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -> None:
+def _apply_verdict(engine: ShardedTraining, judge: Callable[[ModelSize], Verdict]) -> None:
     """Ask `judge` whether the model fits, and if not, refuse the job, switch to compact sums, or warn. Collective.
 
     The optimizers' state is measured, by trial steps, only if the model doesn't fit with the largest likely state.
@@ -130,14 +127,14 @@ def _apply_verdict(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict
         worker_log.warning(f"the sharded model {verdict.text}")
 
 
-def _elements_per_mp_rank(engine: "ShardedEngine", parameter: torch.Tensor) -> int:
+def _elements_per_mp_rank(engine: ShardedTraining, parameter: torch.Tensor) -> int:
     """Return a parameter's number of elements per worker of a model-parallel group, before it is sharded."""
     grid = engine.script_grid
     tensor_info = tensor_info_of(parameter, grid.degrees)
     return math.prod(tensor_info.mp_local_shape) * tensor_info.mp_size // grid.mp_size
 
 
-def size_of_weights(engine: "ShardedEngine") -> ModelSize:
+def size_of_weights(engine: ShardedTraining) -> ModelSize:
     """Return the size of the registered models without the optimizers' state.
 
     Until the first snapshot, all frozen weights count as being in files.
@@ -178,7 +175,7 @@ def size_of_weights(engine: "ShardedEngine") -> ModelSize:
     )
 
 
-def _optimizer_bytes(engine: "ShardedEngine") -> int:
+def _optimizer_bytes(engine: ShardedTraining) -> int:
     """Return the bytes of state that the optimizers have for the sharded parameters after the first step."""
     sharded = {id(fsdp_param.sharded_param) for _, unit in engine.registered.units for fsdp_param in unit.fsdp_params}
     total = 0

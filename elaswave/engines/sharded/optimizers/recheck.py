@@ -5,12 +5,14 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
 
 from elaswave.base.device_copies import PendingRead
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.fsdp.dtensors import tensor_info_of
 from elaswave.engines.sharded.fsdp.held_tensors import storage_key_of
 from elaswave.engines.sharded.fsdp.plain_optimizers import has_step_hooks
@@ -23,12 +25,10 @@ from elaswave.engines.sharded.optimizers.peer_shards import (
     outvoted,
     sampled_parameters,
 )
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
 from elaswave.engines.sharded.snapshots.flat_shards import LocalShards, packed_on_device
 from elaswave.errors import NotElastic
 from elaswave.state.numerics.digests import Digests
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 
 class OptimizerRecheck:
@@ -37,7 +37,9 @@ class OptimizerRecheck:
     All workers call each method at the same point.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives, shards: CommittedShards) -> None:
+        self._collectives = collectives
+        self._shards = shards
         self._engine = engine
         # For each checked call of an optimizer: the ranks whose shards it has stepped here, and their digests.
         self._checked_steps = list[tuple[list[int], Digests]]()
@@ -59,7 +61,7 @@ class OptimizerRecheck:
         if not (parameters := sampled_parameters(optimizer, engine.member.step)):
             return None
         device = parameters[0].device
-        snapshot = engine.shards.committed()
+        snapshot = self._shards.committed()
         grid = engine.grid
         rank = engine.registered.rank
         peer_snapshots = {
@@ -73,11 +75,11 @@ class OptimizerRecheck:
         if snapshot.routes:
             own_shard = packed_on_device(own_gradients)
             sends = [(holder, own_shard) for owner, holder in snapshot.routes if owner == rank]
-            engine.collectives.shift(
+            self._collectives.shift(
                 device, sends, [(owner, owner_gradients.shard) for owner, owner_gradients in gradients.items()]
             )
         index_by_storage: IndexByStorage = {
-            storage_key_of(tensor): number for number, tensor in enumerate(engine.shards.tensors())
+            storage_key_of(tensor): number for number, tensor in enumerate(self._shards.tensors())
         }
         peer_copies = PeerShardCopies(optimizer, parameters, index_by_storage, peer_snapshots, gradients)
         digest_outputs = self.verify(optimizer, {rank: dict(enumerate(parameters)), **peer_copies.parameters})

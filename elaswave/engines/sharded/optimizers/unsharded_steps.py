@@ -23,7 +23,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch import nn
@@ -31,6 +31,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from elaswave.config import Numerics
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.fsdp.dtensors import (
     dtensor_like,
     local_shard_of,
@@ -43,13 +45,11 @@ from elaswave.engines.sharded.fsdp.plain_optimizers import make_innermost
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers.local_steps import shard_state
 from elaswave.engines.sharded.optimizers.quantized import Quantizer, quantizer_of
+from elaswave.engines.sharded.optimizers.recheck import OptimizerRecheck
 from elaswave.errors import NotElastic
 from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
 from elaswave.state import states
 from elaswave.state.placeholders import ShardedTensorInfo, is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 VOTES = 3  # workers that step each parameter in a step that is rechecked
 
@@ -84,8 +84,10 @@ def source_ranks(tensor_info: ShardedTensorInfo, grid: Grid, rank: int) -> tuple
 class UnshardedSteps:
     """Lets optimizers that need unsharded parameters see them, between the script's own hooks."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives, optimizer_recheck: OptimizerRecheck) -> None:
         """Register a global hook before every optimizer step, to find the optimizers that need unsharded parameters."""
+        self._collectives = collectives
+        self._optimizer_recheck = optimizer_recheck
         self._engine = engine
         self._hooks = dict[Optimizer, tuple[Any, Any]]()
         self._quantizers = dict[Optimizer, Quantizer]()
@@ -138,8 +140,10 @@ class UnshardedSteps:
         if not engine.has_begun and any(group.get("lr") for group in optimizer.param_groups):
             reason = "needs whole parameters, and so the other workers"
             raise NotElastic("optimizer.step()", type(optimizer).__name__, reason, "call it within job.steps")
-        engine.collectives.check_all_do(f"steps {type(optimizer).__name__}")
-        step = UnshardedStep(engine, optimizer, self._quantizers.get(optimizer))
+        self._collectives.check_all_do(f"steps {type(optimizer).__name__}")
+        step = UnshardedStep(
+            engine, optimizer, self._quantizers.get(optimizer), self._collectives, self._optimizer_recheck
+        )
         step.begin()
         self._step_finalizers.append(step.end)
 
@@ -147,8 +151,17 @@ class UnshardedSteps:
 class UnshardedStep:
     """One step of an optimizer on unsharded parameters. If the other workers can't answer, it changes no weights."""
 
-    def __init__(self, engine: "ShardedEngine", optimizer: Optimizer, quantizer: Quantizer | None) -> None:
+    def __init__(
+        self,
+        engine: ShardedCore,
+        optimizer: Optimizer,
+        quantizer: Quantizer | None,
+        collectives: Collectives,
+        optimizer_recheck: OptimizerRecheck,
+    ) -> None:
         """Assign each trained parameter to the rank that will gather it and run the optimizer on it."""
+        self._collectives = collectives
+        self._optimizer_recheck = optimizer_recheck
         self._engine = engine
         self._optimizer = optimizer
         self._quantizer = quantizer
@@ -169,12 +182,12 @@ class UnshardedStep:
         """Gather the parameters that this worker steps, and put them in the optimizer in place of the sharded ones."""
         optimizer = self._optimizer
         is_checked = self._engine.can_communicate and self._engine.loop.checks.rechecks.checks_updates
-        self._engine.collectives.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
+        self._collectives.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
         if is_checked and self._engine.can_communicate:
             by_stepping_rank = defaultdict[int, dict[int, nn.Parameter]](dict)
             for index, unsharded in self._unsharded_copies.items():
                 by_stepping_rank[self._stepping_ranks[index]][index] = unsharded
-            self._after_step.callback(self._engine.optimizer_recheck.verify(optimizer, by_stepping_rank))
+            self._after_step.callback(self._optimizer_recheck.verify(optimizer, by_stepping_rank))
         unsharded_of = {self._parameters[index]: unsharded for index, unsharded in self._unsharded_copies.items()}
         if self._quantizer is not None:
             self._after_step.enter_context(self._quantizer.stepping(unsharded_of))
@@ -193,7 +206,7 @@ class UnshardedStep:
         for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
             group["params"] = parameters
         new_states = {index: optimizer.state.pop(unsharded, {}) for index, unsharded in self._unsharded_copies.items()}
-        self._engine.collectives.communicate(partial(self._scatter, new_states))
+        self._collectives.communicate(partial(self._scatter, new_states))
         if not self._engine.can_communicate:
             self._make_missing_states()
 
@@ -206,7 +219,7 @@ class UnshardedStep:
             unsharded, state = self._as_unsharded(parameter, partial(transfer.gather, ranks=ranks))
             if self._rank in ranks:
                 gathered[index] = unsharded, state
-        transfer.run(self._engine)
+        transfer.run(self._engine, self._collectives)
         for index, (unsharded, state) in gathered.items():
             self._unsharded_copies[index] = unsharded
             self._optimizer.state[unsharded] = state
@@ -239,7 +252,7 @@ class UnshardedStep:
             transfer.scatter(self._unsharded_copies.get(index), parameter, stepping_rank)
             for name, sharded in self._allocate_state(parameter, next(descriptions[stepping_rank])):
                 transfer.scatter(new_states.get(index, {}).get(name), sharded, stepping_rank)
-        transfer.run(engine)
+        transfer.run(engine, self._collectives)
 
     def _describe_state(
         self, state: Mapping[str, Any], parameter: nn.Parameter
@@ -348,15 +361,13 @@ class TransferPlan:
             self._receives.append((rank, buffer))
             self._copies.append((target, buffer))
 
-    def run(self, engine: "ShardedEngine") -> None:
+    def run(self, engine: ShardedCore, collectives: Collectives) -> None:
         """Carry out all planned sends, receives and copies. Raises PeerLost."""
         devices = (
             fsdp_param.sharded_param.device for _, unit in engine.registered.units for fsdp_param in unit.fsdp_params
         )
         for device in dict.fromkeys(devices):
-            engine.collectives.shift(
-                device, [*_messages_on(device, self._sends)], [*_messages_on(device, self._receives)]
-            )
+            collectives.shift(device, [*_messages_on(device, self._sends)], [*_messages_on(device, self._receives)])
         for target, source in self._copies:
             target.copy_(source)
 

@@ -9,13 +9,17 @@ from functools import partial
 from typing import Any, NoReturn
 
 from elaswave.core.collective_backend import gather_json
-from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward
 from elaswave.engines.sharded.gathered_parameters import as_shards
 from elaswave.engines.sharded.memory import startup_check
-from elaswave.engines.sharded.memory.resharding_check import Fit
-from elaswave.engines.sharded.recovery.restoring import LOST_WITH_HOLDERS, NEEDS_FIRST_SHARDS, have_snapshots
+from elaswave.engines.sharded.memory.resharding_check import Fit, ReshardingMemoryCheck
+from elaswave.engines.sharded.recovery.incomplete_groups import IncompleteGroups
+from elaswave.engines.sharded.recovery.restoring import LOST_WITH_HOLDERS, NEEDS_FIRST_SHARDS, Restorer, have_snapshots
+from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
+from elaswave.engines.sharded.recovery.state_loader import StateLoader
 from elaswave.engines.sharded.snapshots.split_state import SplitState
+from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
+from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.checkpoints.state import adopt_position
 from elaswave.state.numerics.digests import Digests
@@ -30,6 +34,24 @@ class Recovery(SnapshotComponent):
 
     _is_resharding_complete = False  # the last resharding has run to its end
 
+    def __init__(
+        self,
+        engine: ShardedTraining,
+        incomplete_groups: IncompleteGroups,
+        memory_check: ReshardingMemoryCheck,
+        restorer: Restorer,
+        standby_swap: StandbySwap,
+        state_loader: StateLoader,
+        unsharded_weights: UnshardedWeights,
+    ) -> None:
+        super().__init__(engine)
+        self._incomplete_groups = incomplete_groups
+        self._memory_check = memory_check
+        self._restorer = restorer
+        self._standby_swap = standby_swap
+        self._state_loader = state_loader
+        self._unsharded_weights = unsharded_weights
+
     def redistribute_state(self, *, is_new_view: bool) -> None:
         """Reshard the state if workers have failed or joined. Collective.
 
@@ -40,15 +62,15 @@ class Recovery(SnapshotComponent):
         if is_new_view and self._loop.workers.all_begin:  # the first snapshot alone may exceed a container
             startup_check.check_hosts(engine)
         if is_new_view:
-            engine.standby_swap.admit_standbys()
+            self._standby_swap.admit_standbys()
         else:
             self._shards.note_first_batch()
-        sharded_for = engine.incomplete_groups.members if engine.has_incomplete_group else self._shards.sharded_for
+        sharded_for = self._incomplete_groups.members if engine.has_incomplete_group else self._shards.sharded_for
         if is_new_view or sharded_for != self._loop.workers.ids:
-            engine.unsharded_weights.adopt_changes()
+            self._unsharded_weights.adopt_changes()
             with as_shards():
                 self._reshard()
-            engine.unsharded_weights.after_restoring()
+            self._unsharded_weights.after_restoring()
 
     def _reshard(self) -> None:
         """Roll back to the newest complete snapshot, resharded for the current number of workers. Collective.
@@ -57,7 +79,7 @@ class Recovery(SnapshotComponent):
         """
         engine = self._engine
         loop = self._loop
-        incomplete_groups = engine.incomplete_groups
+        incomplete_groups = self._incomplete_groups
         if incomplete_groups.missing_ranks:  # a model-parallel group is incomplete
             self._handle_incomplete_groups()
             return
@@ -72,11 +94,11 @@ class Recovery(SnapshotComponent):
             return  # only workers without the state have come or gone
         self._is_resharding_complete = False
         self._begin_resharding()
-        engine.restorer.offer_initial_state()
+        self._restorer.offer_initial_state()
         script_state = self._shards.present_state()
         frozen_before = self._shards.frozen.keys()
         step_before = self._member.step
-        reports = engine.restorer.restore(
+        reports = self._restorer.restore(
             partial(self._exchange_reports, script_state, is_outside_steps=is_outside_steps)
         )
         snapshot = self._shards.committed()
@@ -105,25 +127,25 @@ class Recovery(SnapshotComponent):
         """
         engine = self._engine
         loop = self._loop
-        state_loader = engine.state_loader
-        interruption = engine.interruption
+        state_loader = self._state_loader
+        site = engine.failure_site
         snapshot = self._shards.committed()
-        step_fits = engine.memory_check.fit is Fit.STEP
+        step_fits = self._memory_check.fit is Fit.STEP
         has_rolled_back = loop.status.present_step is not None and loop.status.present_step.number > snapshot.step + 1
-        step_continues = engine.standby_swap.decide(reports) and step_fits and not has_rolled_back
-        continues_in_batches = step_continues and interruption.is_within_batches
+        step_continues = self._standby_swap.decide(reports) and step_fits and not has_rolled_back
+        continues_in_batches = step_continues and site.is_within_batches
         # this worker's shards are still the right ones
         if continues_in_batches and state_loader.has_same_rank_and_world_size:
             reset_forward_backward(engine.registered.units)
             state_loader.finish_recovery()
         elif continues_in_batches or keeps_common_state:
             state_loader.load_snapshot(script_state.common_state, script_state)
-        elif engine.incomplete_groups.is_waiting:  # the loop may have begun an epoch since
+        elif self._incomplete_groups.is_waiting:  # the loop may have begun an epoch since
             state_loader.load_snapshot({**snapshot.common_state, "place": loop.cursor.next_batch}, script_state)
-        elif step_fits or not interruption.is_within_batches:  # otherwise the rest of the step needs the smaller shards
+        elif step_fits or not site.is_within_batches:  # otherwise the rest of the step needs the smaller shards
             state_loader.load_snapshot(snapshot.common_state, script_state)
-        interruption.is_restored = interruption.is_within_batches and not step_continues
-        loop.status.step_is_abandoned = interruption.is_restored
+        site.is_restored = site.is_within_batches and not step_continues
+        loop.status.step_is_abandoned = site.is_restored
 
     @property
     def _is_intact(self) -> bool:
@@ -166,16 +188,16 @@ class Recovery(SnapshotComponent):
         engine = self._engine
         workers = self._loop.workers
         has_lost_receiver = not engine.unsharded_tensors.receivers <= {*workers.ids}
-        is_unrepeatable = engine.interruption.is_in_unrepeatable_code or has_lost_receiver
+        is_unrepeatable = engine.failure_site.is_in_unrepeatable_code or has_lost_receiver
         has_initial_state = self._snapshots.committed is not None and not self._shards.have_copies
         own_report = {
             **self._report(),
-            **engine.standby_swap.report(),
+            **self._standby_swap.report(),
             "stranded": is_outside_steps and (is_unrepeatable or self._shards.has_changed(script_state)),
-            "needs_all_ranks": is_outside_steps and engine.interruption.needs_all_ranks,
+            "needs_all_ranks": is_outside_steps and engine.failure_site.needs_all_ranks,
             "interruption": self._loop.ranks.sharded.interruption,
             "commits_next": self._will_snapshot_next,
-            "in_files": engine.restorer.equal_to_files if has_initial_state else None,
+            "in_files": self._restorer.equal_to_files if has_initial_state else None,
         }
         return gather_json(workers.group, own_report)
 
@@ -189,7 +211,7 @@ class Recovery(SnapshotComponent):
         return {
             **self._snapshots.report(),
             **engine.snapshot_overlap.report(),
-            "error": engine.interruption.script_error[:ERROR_MAX],
+            "error": engine.failure_site.script_error[:ERROR_MAX],
             "resumes_at": checkpoint["step"] if checkpoint is not None and engine.has_begun else 0,
         }
 
@@ -226,14 +248,14 @@ class Recovery(SnapshotComponent):
         """
         engine = self._engine
         loop = self._loop
-        incomplete_groups = engine.incomplete_groups
+        incomplete_groups = self._incomplete_groups
         self._is_resharding_complete = False
         self._drop_interrupted_work()
         own_report = {**self._report(), **incomplete_groups.report()}
         reports = gather_json(loop.workers.group, own_report)
         if not have_snapshots(reports):
             self._begin_with_complete_groups()
-        plan = engine.restorer.choose_state(reports, LOST_WITH_HOLDERS)
+        plan = self._restorer.choose_state(reports, LOST_WITH_HOLDERS)
         can_wait = incomplete_groups.can_wait(plan, reports)
         if not can_wait and incomplete_groups.can_shrink(plan):
             incomplete_groups.leave()
@@ -267,6 +289,6 @@ class Recovery(SnapshotComponent):
         workers = self._loop.workers
         if workers.all_begin and not self._member.restart.checkpoint:
             self._loop.workers.waiting.await_view(NEEDS_FIRST_SHARDS)
-        if not engine.placement.able_to_compute(workers.ids):
-            raise Unrecoverable(f"{engine.incomplete_groups.reason}. {self._member.checkpoints.advice()}")
-        engine.incomplete_groups.leave()
+        if not engine.able_to_compute(workers.ids):
+            raise Unrecoverable(f"{self._incomplete_groups.reason}. {self._member.checkpoints.advice()}")
+        self._incomplete_groups.leave()

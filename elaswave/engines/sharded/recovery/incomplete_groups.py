@@ -19,23 +19,30 @@ A job that ends for lack of a shard writes its checkpoint even if checkpoints ar
 
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.ending import note_departure
 from elaswave.core.joining import patience_for_others_s
 from elaswave.core.views import first_interrupting
-from elaswave.engines.sharded.checkpoints import AssignedParts
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.grid import missing_ranks_by_group
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import Fenced, PeerLost
 from elaswave.state.zero.snapshot_ring import RestorePlan
 
 LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
 
 
-class IncompleteGroups(EngineComponent):
+class AssignedParts(NamedTuple):
+    """The `numbers` of the parts that a worker writes in place of its own, as agreed in the view of this `epoch`."""
+
+    numbers: Sequence[int]
+    epoch: int
+
+
+class IncompleteGroups(EngineComponent[ShardedTraining]):
     """The wait of the survivors while a model-parallel group is incomplete.
 
     Attributes:
@@ -96,7 +103,7 @@ class IncompleteGroups(EngineComponent):
 
     def can_shrink(self, plan: RestorePlan) -> bool:
         """Return whether the complete model-parallel groups together hold all shards."""
-        staying = {*self._engine.placement.able_to_compute(self._loop.workers.ids)}
+        staying = {*self._engine.able_to_compute(self._loop.workers.ids)}
         return not any(map(staying.isdisjoint, plan.holders))
 
     def report(self) -> dict[str, Any]:
@@ -109,7 +116,7 @@ class IncompleteGroups(EngineComponent):
         engine = self._engine
         has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
         if engine.shards.sharded_for and (
-            has_left_steps or engine.interruption.is_in_unrepeatable_code or engine.unsharded_tensors.repeats
+            has_left_steps or engine.failure_site.is_in_unrepeatable_code or engine.unsharded_tensors.repeats
         ):
             last_step = -1  # the script reaches no such place any more
         else:
@@ -158,7 +165,7 @@ class IncompleteGroups(EngineComponent):
         """
         member = self._member
         workers = self._loop.workers
-        leaving = {*workers.ids} - {*self._engine.placement.able_to_compute(workers.ids)}
+        leaving = {*workers.ids} - {*self._engine.able_to_compute(workers.ids)}
         if workers.own_id in leaving:
             member.client.depart()
             note_departure(member, LEAVES)

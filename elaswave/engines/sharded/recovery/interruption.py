@@ -18,28 +18,28 @@ Within a step, the job survives all of these.
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from elaswave.engines.sharded.component import SnapshotComponent
+from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
+from elaswave.engines.sharded.recovery.state_loader import StateLoader
+from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
+from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.errors import PeerLost
 from elaswave.script.assigned import assigned
 
 
 class Interruption(SnapshotComponent):
-    """The place at which a failure has interrupted this worker's script, and the way from there into the recovery.
+    """The way into the recovery from the place at which a failure has interrupted this worker's script."""
 
-    Attributes:
-        is_within_batches: this worker recovers within its loop over batches, and could go on with them.
-        is_restored: the worker could not go on with its batches, and has recovered already when the abandoned step
-            ends.
-        is_in_unrepeatable_code: a worker has failed during code that can't be repeated.
-        needs_all_ranks: the script is in its share of an evaluation, or in a collective after it.
-        script_error: the error that has ended the script in a step that a failure had interrupted.
-    """
-
-    is_within_batches = False
-    is_restored = False
-    is_in_unrepeatable_code = False
-    needs_all_ranks = False
-    script_error = ""
+    def __init__(
+        self,
+        engine: ShardedTraining,
+        standby_swap: StandbySwap,
+        state_loader: StateLoader,
+        unsharded_weights: UnshardedWeights,
+    ) -> None:
+        super().__init__(engine)
+        self._standby_swap = standby_swap
+        self._state_loader = state_loader
+        self._unsharded_weights = unsharded_weights
 
     def note_failure(self) -> None:
         """Record that a worker has failed, so that the script can run to the end of its step with invalid values.
@@ -50,7 +50,7 @@ class Interruption(SnapshotComponent):
         engine = self._engine
         engine.has_lost_member = True
         if not (engine.abandon_step() or engine.rounds.all_batches or engine.unsharded_tensors.repeats):
-            self.is_in_unrepeatable_code = True
+            self._engine.failure_site.is_in_unrepeatable_code = True
             self._loop.workers.recover()
 
     def recover_in_step(self) -> bool:
@@ -69,7 +69,7 @@ class Interruption(SnapshotComponent):
         loop = self._loop
         if engine.script_grid.mp_size > 1:
             return not engine.abandon_step()
-        engine.unsharded_weights.adopt_changes()
+        self._unsharded_weights.adopt_changes()
         state = self._shards.present_state()
         # a new main worker is to join this step
         awaits_new_main_worker = self._member.client.newest_view.successor is not None
@@ -81,14 +81,14 @@ class Interruption(SnapshotComponent):
         if loop.status.present_step._round_hooks is not None:  # a new worker would call those hooks alone
             return not engine.abandon_step()
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
-        self.is_within_batches = True
+        self._engine.failure_site.is_within_batches = True
         try:
-            with engine.standby_swap.possible_in(
-                loop.status.present_step if engine.standby_swap.can_standby_catch_up else None
+            with self._standby_swap.possible_in(
+                loop.status.present_step if self._standby_swap.can_standby_catch_up else None
             ):
                 loop.workers.recover(within_step=True)
         finally:
-            self.is_within_batches = False
+            self._engine.failure_site.is_within_batches = False
         if not loop.status.step_is_abandoned:
             loop.status.present_step._begin_pass_anew(engine.gradients.open())
             loop.checks.rechecks.skip_drawn_checks(loop.status.present_step.number)
@@ -101,16 +101,20 @@ class Interruption(SnapshotComponent):
         """
         loop = self._loop
         loop.status.present_step = None
-        if self.is_restored:
-            self._engine.state_loader.reload_snapshot()
+        if self._engine.failure_site.is_restored:
+            self._state_loader.reload_snapshot()
         else:
             loop.workers.recover()
         loop.status.step_is_abandoned = False
-        self.is_restored = False
+        self._engine.failure_site.is_restored = False
 
     def has_invalidated_step(self) -> bool:
         """Return whether the script has computed with values that a failure made invalid, and recovery is still due."""
-        if self._loop.status.present_step is None or self.is_restored or not self._member.views.is_recovered:
+        if (
+            self._loop.status.present_step is None
+            or self._engine.failure_site.is_restored
+            or not self._member.views.is_recovered
+        ):
             return False
         try:
             # an aborted gather leaves arbitrary bytes

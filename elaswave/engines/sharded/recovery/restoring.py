@@ -7,7 +7,7 @@ their last digits, as they may with `fast` numerics.
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -15,19 +15,16 @@ import torch.distributed as dist
 
 from elaswave.core.checkpoints import writers_of
 from elaswave.core.collective_backend import gather_json
-from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.fsdp.meshes import grid_of
-from elaswave.engines.sharded.memory.resharding_check import Fit
+from elaswave.engines.sharded.memory.resharding_check import Fit, ReshardingMemoryCheck
 from elaswave.engines.sharded.snapshots.flat_shards import packed
 from elaswave.engines.sharded.snapshots.resharding import layout
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot, newest
+from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.state import states
 from elaswave.state.placeholders import tensor_infos_in
 from elaswave.state.zero import snapshot_ring
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 LACKS_FIRST_SHARD = (
     "a worker has failed before its initial shard had a snapshot, so all start the script again; earlier trainings "
@@ -51,8 +48,9 @@ def have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
 class Restorer(SnapshotComponent):
     """The half of a recovery that works on snapshots, and leaves the script's objects as they are."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedTraining, memory_check: ReshardingMemoryCheck) -> None:
         super().__init__(engine)
+        self._memory_check = memory_check
         self._begins_later_training = engine.loop.workers.has_state
         self.equal_to_files: list[int] = []  # numbers of the frozen parameters whose initial shards equal their files
 
@@ -82,7 +80,7 @@ class Restorer(SnapshotComponent):
             if not any(gather_json(workers.group, snapshots.drop_damaged())):
                 raise Unrecoverable(f"{why_lost}. {self._member.checkpoints.advice()}")
         if plan.layout_epoch >= 0:  # it is negative for the script's initial state
-            self._engine.memory_check.decide(draft)
+            self._memory_check.decide(draft)
         if self._can_defer_copies(plan, reports):
             draft = replace(draft, routes=(), lacks_copies=True)
         workers.bytes_received += snapshots.publish(draft, own_shard)
@@ -152,7 +150,7 @@ class Restorer(SnapshotComponent):
             len(holders) > self._shards.copies and len({domains[holder] for holder in holders}) > 1
             for holders in plan.holders
         )
-        commit_follows = self._engine.memory_check.fit is Fit.STEP and all(report["commits_next"] for report in reports)
+        commit_follows = self._memory_check.fit is Fit.STEP and all(report["commits_next"] for report in reports)
         return (
             are_old_copies_enough and commit_follows and plan.layout_epoch >= 0 and len({*self._snapshots.nodes()}) > 1
         )

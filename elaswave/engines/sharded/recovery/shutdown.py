@@ -16,13 +16,13 @@ from contextlib import suppress
 from typing import NoReturn
 
 from elaswave.core.ending import error_after_saving
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.errors import LaunchError, PeerLost
 
 LACKS_SHARE = "a worker has failed with its share of an evaluation, outside of the steps of a sharded model"
 
 
-class Shutdown(EngineComponent):
+class Shutdown(EngineComponent[ShardedCore]):
     """The ways to end or restart the job without losing a step. All workers take the same one together."""
 
     def save_before_end(self) -> None:

@@ -8,32 +8,30 @@ writes to shards. So a difference proves nothing here, and only makes all worker
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from elaswave.communicator.group import Group
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.errors import PeerLost
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.kind import Driver
 from elaswave.state import states
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
-
 
 class _ShardSent(Exception):
     """Ends FSDP2's `unshard` before it keeps anything: this worker needs no unsharded weights."""
 
 
-class SingleWorkerRecheck(EngineComponent):
+class SingleWorkerRecheck(EngineComponent[ShardedCore]):
     """The recheck of a batch by one worker, the checker, to which the other workers only send their shards."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives) -> None:
         super().__init__(engine)
-        self._is_sending_shard = False
+        self._collectives = collectives
         engine.loop.checks.rechecks.allows_single_checker = self._is_possible
 
     def _is_possible(self) -> bool:
@@ -53,20 +51,6 @@ class SingleWorkerRecheck(EngineComponent):
         return not (
             engine.is_on_device or has_framework or counts_before_batches or has_buckets or engine.grid.mp_size > 1
         )
-
-    @property
-    def _is_checking(self) -> bool:
-        """Whether the current round of batches is a check that only one worker computes."""
-        return (
-            self._engine.rounds.is_recheck
-            and self._loop.status.is_computing
-            and self._loop.checks.rechecks.checker is not None
-        )
-
-    @property
-    def is_on(self) -> bool:
-        """Whether such a check is under way, with this worker as the checker or as a sender of shards."""
-        return self._is_sending_shard or (self._is_checking and self._loop.status.open_batch is not None)
 
     def before_batches(self) -> None:
         """Send this worker's shards to the worker that recomputes a batch as a check, if any. Raises PeerLost.
@@ -92,7 +76,7 @@ class SingleWorkerRecheck(EngineComponent):
 
     def _send_shard(self, module: Any) -> None:
         """Send this worker's shard of a module to the checker, by an `unshard` that `gather` then breaks off."""
-        with assigned(self, _is_sending_shard=True), suppress(_ShardSent):
+        with assigned(self._collectives, is_sending_shard=True), suppress(_ShardSent):
             module.unshard()
 
     def gather(self, module: Any, local_shard: torch.Tensor, output: torch.Tensor) -> bool:
@@ -102,8 +86,8 @@ class SingleWorkerRecheck(EngineComponent):
         raises _ShardSent once its shard is sent.
         """
         engine = self._engine
-        if self._is_sending_shard:
-            _gather_to_checker(engine.collectives.group_along("shards"), local_shard, output, is_checker=False)
+        if self._collectives.is_sending_shard:
+            _gather_to_checker(self._collectives.group_along("shards"), local_shard, output, is_checker=False)
             raise _ShardSent
         if engine.can_communicate:
             group = self._loop.workers.group
@@ -112,9 +96,9 @@ class SingleWorkerRecheck(EngineComponent):
             )
             try:
                 states.broadcast(group, unit_index, group.rank)
-                _gather_to_checker(engine.collectives.group_along("shards"), local_shard, output, is_checker=True)
+                _gather_to_checker(self._collectives.group_along("shards"), local_shard, output, is_checker=True)
             except PeerLost:
-                engine.interruption.note_failure()
+                engine.note_loss()
         return engine.can_communicate
 
     def after_batch(self) -> None:
@@ -122,7 +106,7 @@ class SingleWorkerRecheck(EngineComponent):
 
         So all workers gather the same blocks from here on.
         """
-        if self._is_checking:
+        if self._collectives.has_single_checker:
             group = self._loop.workers.group
             self._engine.registered.reshard()
             states.broadcast(group, None, group.rank)

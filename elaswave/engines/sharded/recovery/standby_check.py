@@ -7,22 +7,20 @@ digest is the same again only if its gradients are, in every shard.
 As in `single_worker_recheck`, a difference only makes all workers recompute another worker's batch; see `Rechecks`.
 """
 
-from typing import TYPE_CHECKING
-
 from elaswave.communicator.reports import digest_sums
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent
+from elaswave.engines.sharded.recovery.standby_swap import StandbySwap
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.state.numerics.digests import combine
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
-
-class StandbyCheck(EngineComponent):
+class StandbyCheck(EngineComponent[ShardedTraining]):
     """Digests the sums after the first round of each pass, and compares them when a new worker repeats that pass."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedTraining, standby_swap: StandbySwap) -> None:
         """Begin without digests; they are recorded anew in each step."""
         super().__init__(engine)
+        self._standby_swap = standby_swap
         self._step = 0
         # digests of the gradient sums in `_step`, by pass, number of workers and scales
         self._recorded_digests = dict[tuple[int, ...], int]()
@@ -63,7 +61,7 @@ class StandbyCheck(EngineComponent):
         engine = self._engine
         loop = self._loop
         if not (
-            engine.standby_swap.suits_job and engine.member.is_exact and loop.checks.rechecks.referee.checks_newcomers
+            self._standby_swap.suits_job and engine.member.is_exact and loop.checks.rechecks.referee.checks_newcomers
         ):
             return False
         all_have_batches = 1 < len(loop.workers.ids) <= len(loop.assignment.all_batches)

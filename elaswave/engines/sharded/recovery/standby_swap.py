@@ -11,38 +11,34 @@ don't wait if the script has called a collective before the step's batches.
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import CodeType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.device import CPU
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.replacements import PATIENCE
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.core import EngineComponent
 from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
+from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import is_of_product
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 SHARD_BYTES_MIN = 16 << 20  # smaller shards are resharded twice in less time than a replay takes
 ARRIVAL_S = 0.25  # a hot standby is a worker by then
 REPLAY_S = 0.5  # its replay may take so much longer than `PATIENCE` steps
 
 
-class StandbySwap(EngineComponent):
+class StandbySwap(EngineComponent[ShardedTraining]):
     """Decides whether a standby joins the interrupted step, and brings it to where the survivors are.
 
     Attributes:
         has_standby_joined: the step goes on with a new worker, which has still to come to its batches.
-        has_communicated: the script has communicated in this step, outside of the batches.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedTraining) -> None:
         """Begin without a standby, which is a spare worker process that can take a failed worker's rank."""
         super().__init__(engine)
         self.has_standby_joined = False
-        self.has_communicated = False
         self._num_votes_at_step_start = 0  # the workers' count of votes when the step began
         # where the script has asked for the step's first batch
         self._batch_loop_call_stack = list[tuple[CodeType, int]]()
@@ -54,7 +50,7 @@ class StandbySwap(EngineComponent):
 
     def begin_step(self) -> None:
         """Reset what tells whether a standby could catch up within this step; see `can_standby_catch_up`."""
-        self.has_communicated = False
+        self._engine.collectives.has_communicated = False
         self._num_votes_at_step_start = self._loop.workers.agreements
         self._batch_loop_call_stack = []
 
@@ -84,7 +80,9 @@ class StandbySwap(EngineComponent):
         Lightning and Accelerate ask for further batches at a place that a new worker passes only after its first.
         """
         loop = self._loop
-        has_communicated = self.has_communicated or loop.workers.agreements != self._num_votes_at_step_start
+        has_communicated = (
+            self._engine.collectives.has_communicated or loop.workers.agreements != self._num_votes_at_step_start
+        )
         may_have_branched = bool(loop.replay.numbers.noted) or not loop.replay.is_recorded
         return not (has_communicated or may_have_branched) and self._batch_loop_call_stack == self._script_call_stack()
 
@@ -173,7 +171,7 @@ class StandbySwap(EngineComponent):
         is_before_step = is_new and not (loop.status.is_in_step or loop.status.step_is_abandoned)
         return {
             "new": is_new,
-            "within": self._engine.interruption.is_within_batches or is_before_step,
+            "within": self._engine.failure_site.is_within_batches or is_before_step,
             "leads": self._step is not None,
         }
 

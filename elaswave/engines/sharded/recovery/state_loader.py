@@ -9,13 +9,14 @@ import torch.distributed as dist
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.checkpoints import SHARD_READER
 from elaswave.engines.sharded.collectives.process_group import JobGroup
-from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.fsdp.default_group import make_group
 from elaswave.engines.sharded.fsdp.in_place import reset_forward_backward, reshard_units
-from elaswave.engines.sharded.memory.resharding_check import Fit
+from elaswave.engines.sharded.memory.resharding_check import Fit, ReshardingMemoryCheck
+from elaswave.engines.sharded.models import ShardedModels
 from elaswave.engines.sharded.recovery.shard_loading import free_shards, loadable_state
 from elaswave.engines.sharded.snapshots.flat_shards import LocalShards
 from elaswave.engines.sharded.snapshots.split_state import SplitState
+from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
 from elaswave.errors import ConfigError
 from elaswave.script.loop.checkpoints.state import load_state
 from elaswave.state.placeholders import ShardedTensorInfo, tensor_infos_in
@@ -23,6 +24,11 @@ from elaswave.state.placeholders import ShardedTensorInfo, tensor_infos_in
 
 class StateLoader(SnapshotComponent):
     """Changes the script's models and optimizers in a recovery or a resume."""
+
+    def __init__(self, engine: ShardedTraining, memory_check: ReshardingMemoryCheck, models: ShardedModels) -> None:
+        super().__init__(engine)
+        self._memory_check = memory_check
+        self._models = models
 
     def load_snapshot(self, common_state: Any, old_state: SplitState) -> None:
         """Reshard the script's objects for the current workers, and load the committed shard into them.
@@ -39,10 +45,10 @@ class StateLoader(SnapshotComponent):
         )
         shards_move = bool(self._shards.sharded_for) or not self.has_same_rank_and_world_size
         reset_forward_backward(engine.registered.units)
-        device = CPU if engine.memory_check.fit is Fit.NOTHING else engine.registered.device
+        device = CPU if self._memory_check.fit is Fit.NOTHING else engine.registered.device
         free_shards(engine.registered, [tensor for tensor, _ in aliases], device)
-        make_group(JobGroup(engine, group.rank, group.size), engine.models.meshes.first_name)
-        engine.models.meshes.renew(engine.grid, group.rank)
+        make_group(JobGroup(engine, group.rank, group.size), self._models.meshes.first_name)
+        self._models.meshes.renew(engine.grid, group.rank)
         reshard_units(engine.registered.units)
         self.finish_recovery()
         common_state = self._shards.frozen_weights.restore(snapshot.frozen, common_state)

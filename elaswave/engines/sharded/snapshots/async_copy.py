@@ -9,19 +9,18 @@ The staging buffers take 2 to 4 % of a shard of several gigabytes.
 
 from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from elaswave.base.allocation import scratch
 from elaswave.base.device_copies import PendingRead, copy_in_pieces
 from elaswave.base.ranges import Ranges
+from elaswave.core.member import Member
+from elaswave.engines.sharded.collectives.runner import Collectives
 from elaswave.engines.sharded.snapshots.flat_shards import largest_shard
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot, word_ranges
 from elaswave.state.numerics.digests import Digests
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 CHUNKS_MAX = 96  # with two copies on other nodes, staging buffers take 4 % of a shard
 CHUNKS_MIN = 32
@@ -87,7 +86,8 @@ class AsyncCopy:
 
     def __init__(
         self,
-        engine: "ShardedEngine",
+        member: Member,
+        collectives: Collectives,
         snapshot: Snapshot,
         local_shards: Sequence[torch.Tensor],
         holders: Sequence[int] | None,
@@ -96,13 +96,13 @@ class AsyncCopy:
         is_checked: bool,
     ) -> None:
         """Split the copy into chunks, and allocate their staging buffers on the device. Nothing is queued yet."""
-        self._engine = engine
+        self._collectives = collectives
         self.snapshot = snapshot
         self._local_shards = local_shards
         self._holders = holders
         self._copies = copies
-        self._digests = Digests(engine.member.communicator.read) if is_checked else None
-        self._device = engine.member.device
+        self._digests = Digests(member.communicator.read) if is_checked else None
+        self._device = member.device
         self._computing_stream = torch.accelerator.current_stream()
         largest_bytes = largest_shard(snapshot.tensor_infos, snapshot.grid.replica_size)
         self._chunk_bytes = chunk_bytes_for(largest_bytes)
@@ -188,7 +188,7 @@ class AsyncCopy:
         targets = {owner: copy[span] for owner, copy in self._copies.items() if len(copy) > span.start}
         receives = {owner: self._receive_buffers[owner][: len(target)] for owner, target in targets.items()}
         sends = [(holder, staging_buffer) for holder in self._holders if len(staging_buffer)]
-        self._engine.collectives.shift(self._device, sends, [*receives.items()])
+        self._collectives.shift(self._device, sends, [*receives.items()])
         sent = torch.accelerator.current_stream().record_event()
         for owner, target in targets.items():
             copy_in_pieces(target, receives[owner], non_blocking=True)

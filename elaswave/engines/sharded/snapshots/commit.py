@@ -11,12 +11,14 @@ from typing import NamedTuple
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
 from elaswave.communicator.reports import digest_sums, sparse_rows
-from elaswave.engines.sharded.component import SnapshotComponent
 from elaswave.engines.sharded.memory import startup_check
+from elaswave.engines.sharded.memory.resharding_check import ReshardingMemoryCheck
 from elaswave.engines.sharded.snapshots.committed import state_digest_entry
 from elaswave.engines.sharded.snapshots.flat_shards import local_shard_bytes, pack_into
 from elaswave.engines.sharded.snapshots.frozen_weights import FrozenShard, changed_frozen_indices
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot
+from elaswave.engines.sharded.training import ShardedTraining, SnapshotComponent
+from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.script.loop.steps.step import Step
 from elaswave.state.numerics.digests import Digests
 
@@ -38,10 +40,17 @@ class _FrozenChanged(Exception):
 class Commit(SnapshotComponent):
     """Copies the script's current tensors into a new snapshot, which commits the step."""
 
+    def __init__(
+        self, engine: ShardedTraining, memory_check: ReshardingMemoryCheck, unsharded_weights: UnshardedWeights
+    ) -> None:
+        super().__init__(engine)
+        self._memory_check = memory_check
+        self._unsharded_weights = unsharded_weights
+
     def snapshot_start(self) -> None:
         """Take the first snapshot of a loop; initial workers first check that the job fits in memory."""
         engine = self._engine
-        engine.unsharded_weights.after_restoring()
+        self._unsharded_weights.after_restoring()
         if self._loop.status.is_initial_worker:
             startup_check.check_hosts(engine)
             startup_check.check_devices(engine)
@@ -64,7 +73,7 @@ class Commit(SnapshotComponent):
         self.snapshot(f"has ended step {step.number}", may_overlap=may_overlap)
         took_s = self._member.recorder.clock.monotonic() - began_s
         loop.reports.snapshot_fields = {"snapshot_s": took_s, "snapshot_bytes": self._snapshots.memory.num_bytes}
-        self._engine.memory_check.note_step()
+        self._memory_check.note_step()
 
     def snapshot(self, activity: str, *, may_overlap: bool = False) -> None:
         """Make the script's current tensors the snapshot of the last step. Collective; raises PeerLost.
@@ -73,7 +82,7 @@ class Commit(SnapshotComponent):
             activity: describes where the script is, which must be the same on all workers.
             may_overlap: the script may go on before the copies have arrived; see `overlap`.
         """
-        self._engine.unsharded_weights.before_commit()
+        self._unsharded_weights.before_commit()
         is_compared = self._loop.compares_weights(self._member.step)
         weights = self._engine.registered.start_digest(self._member.communicator.read) if is_compared else None
         self._snapshot_state(activity, weights, may_overlap=may_overlap)

@@ -5,13 +5,14 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from elaswave.communicator.reports import Summary, concatenation, exchange
 from elaswave.core.checkpoints import writers_of
-from elaswave.engines.sharded.component import EngineComponent
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import EngineComponent, ShardedCore
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.snapshots.copy_routes import CopyRoute, copy_routes
 from elaswave.engines.sharded.snapshots.flat_shards import local_shard_bytes
@@ -22,9 +23,6 @@ from elaswave.engines.sharded.snapshots.store import SnapshotStore
 from elaswave.engines.sharded.torch_patches import detaching_locally
 from elaswave.script.loop.checkpoints.state import state_of
 from elaswave.state.placeholders import ShardedTensorInfo
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 
 class _TensorVersions(NamedTuple):
@@ -40,7 +38,7 @@ def state_digest_entry(shard_digest: int, grid: Grid) -> Summary:
     return concatenation([shard_digest], lambda digests: full_digest_of(digests, grid))
 
 
-class CommittedShards(EngineComponent):
+class CommittedShards(EngineComponent[ShardedCore]):
     """The committed state that this worker goes back to after a failure.
 
     Attributes:
@@ -48,12 +46,12 @@ class CommittedShards(EngineComponent):
         sharded_for: ids of the workers for which the script's tensors are sharded now.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives) -> None:
         """Set up the in-memory snapshots of the sharded state, to which this worker rolls back after a failure."""
         super().__init__(engine)
         self.copies = engine.member.config.snapshot.copies
         self.sharded_for: tuple[str, ...] = ()
-        self.snapshots = SnapshotStore(engine)
+        self.snapshots = SnapshotStore(engine, collectives)
         self.frozen_weights = FrozenWeights(engine.registered, engine.member.checkpoints.advice)
         self._tensor_versions: _TensorVersions | None = None
 

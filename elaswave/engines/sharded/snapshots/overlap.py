@@ -34,18 +34,18 @@ waited.
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import Notices, worker_log
-from elaswave.engines.sharded.component import SnapshotComponent
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import EngineComponent, ShardedCore
+from elaswave.engines.sharded.snapshots.committed import CommittedShards
+from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
 from elaswave.script.loop.status import StepRepetition
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.undo import Undo
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 SPREAD_FRACTION = (
     0.9  # of a step's collectives, among which the chunks are spread; the last ones arrive during the rest
@@ -90,7 +90,7 @@ class Recomputation(NamedTuple):
     weights_digest: int
 
 
-class SnapshotOverlap(SnapshotComponent):
+class SnapshotOverlap(EngineComponent[ShardedCore]):
     """Tracks the pending step, and queues the chunks of its snapshot during the next step.
 
     The engine's hooks, such as `before_step`, call the methods of the same name.
@@ -99,9 +99,19 @@ class SnapshotOverlap(SnapshotComponent):
         must_wait: the current step has done something that is not to be repeated.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(
+        self,
+        engine: ShardedCore,
+        collectives: Collectives,
+        shards: CommittedShards,
+        unsharded_tensors: UnshardedTensors,
+    ) -> None:
         """Begin without a pending step: a step that has run, but whose snapshot is still being copied."""
         super().__init__(engine)
+        self._collectives = collectives
+        self._shards = shards
+        self._snapshots = shards.snapshots
+        self._unsharded_tensors = unsharded_tensors
         self.pending: PendingStep | None = None
         self.must_wait = False
         self._recomputation: Recomputation | None = None
@@ -134,7 +144,7 @@ class SnapshotOverlap(SnapshotComponent):
             return False
         is_last = step.ends_epoch or step.number >= loop.data.epochs.last_step
         is_checkpoint_due = self._member.checkpoints.is_due(step.number) or loop.files.are_due
-        has_gathered_to_one_rank = bool(self._engine.unsharded_tensors.receivers)
+        has_gathered_to_one_rank = bool(self._unsharded_tensors.receivers)
         has_side_effects = (
             self.must_wait or has_gathered_to_one_rank or loop.workers.agreements != self._expected_num_votes
         )
@@ -199,7 +209,7 @@ class SnapshotOverlap(SnapshotComponent):
             self._num_collectives_in_step,
             self._num_collectives_per_batch * assignment.num_rounds,
         )
-        self._engine.collectives.communicate(lambda: async_copy.queue(num_due))
+        self._collectives.communicate(lambda: async_copy.queue(num_due))
 
     def after_batch(self) -> None:
         """Remember how many collectives the batch had, so that the snapshot's chunks can be spread over them."""
@@ -235,7 +245,7 @@ class SnapshotOverlap(SnapshotComponent):
         if self._snapshots.async_copy is not None:
             self.learn(self._loop.workers.gather("waits for its snapshot", self._snapshots.await_arrival()))
         if self.pending is not None:  # the script has changed its tensors, and then left its loop
-            self._engine.commit.snapshot(f"has changed its shards after step {self._member.step}")
+            self._engine.snapshot_again(f"has changed its shards after step {self._member.step}")
             self._finalize_pending_step()
 
     # -- a recovery ----------------------------------------------------------------------------------------------

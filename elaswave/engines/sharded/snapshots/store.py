@@ -12,7 +12,7 @@ renewed at once, as after the failure of a whole node, or in a job of four worke
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -20,6 +20,8 @@ from elaswave.base.device_copies import finish_reads
 from elaswave.base.log import worker_log
 from elaswave.communicator.reports import read_row
 from elaswave.core.collective_backend import gather_json
+from elaswave.engines.sharded.collectives.runner import Collectives
+from elaswave.engines.sharded.core import ShardedCore
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.snapshots.async_copy import AsyncCopy
 from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
@@ -28,9 +30,6 @@ from elaswave.engines.sharded.snapshots.resharding import grid_without_replicas,
 from elaswave.engines.sharded.snapshots.snapshot import Snapshot
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 from elaswave.state.zero.snapshot_ring import RestorePlan
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 Key = tuple[int, int]  # see `Snapshot.key`
 
@@ -62,8 +61,9 @@ class SnapshotStore:
     `committed` is the state that it goes back to; a newer one may still be in `async_copy`.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
+    def __init__(self, engine: ShardedCore, collectives: Collectives) -> None:
         """Begin without snapshots, and with an empty pool of host buffers."""
+        self._collectives = collectives
         self._engine = engine
         self._workers = engine.loop.workers
         self.memory = ShardMemory(lambda: engine.member.device)
@@ -226,7 +226,13 @@ class SnapshotStore:
         if device_shards is not None:
             receivers = holders if any(rank_offsets) else None
             self.async_copy = AsyncCopy(
-                self._engine, snapshot, device_shards, receivers, copies, is_checked=all(overlap_votes)
+                self._engine.member,
+                self._collectives,
+                snapshot,
+                device_shards,
+                receivers,
+                copies,
+                is_checked=all(overlap_votes),
             )
         elif any(rank_offsets):
             group.shift([(holder, own_shard) for holder in holders], [*copies.items()])
