@@ -19,7 +19,7 @@ from elaswave.base.patches import Patch
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.core.member_core import WORLD
-from elaswave.engines.deepspeed.internals import DEEPSPEED_INTERNALS
+from elaswave.engines.deepspeed.internals import ACCELERATOR_VARIABLE, import_deepspeed
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.state.rng_resharding import key_of
@@ -164,29 +164,13 @@ class EngineProxy:
 
 
 BACKEND = "elaswave"
-ACCELERATOR_VARIABLE = "DS_ACCELERATOR"
 ALONE = "alone"  # name of the group that contains only this worker
-INFERENCE_EXTENSION = "deepspeed_shm_comm"  # extension that DeepSpeed compiles on CPUs for inference
 IMPORTED_LATE = (  # modules that DeepSpeed imports only when it creates an engine
     "deepspeed.ops.op_builder.all_ops",
     "deepspeed.module_inject.auto_ep_layer",
     "deepspeed.runtime.zero.muon.muon_optimizer",
 )
 _communicator: Communicator | None = None
-
-
-def import_deepspeed() -> Any:
-    """Import and return DeepSpeed, without compiling extensions that training does not use."""
-    if not torch.cuda.device_count():
-        os.environ.setdefault(ACCELERATOR_VARIABLE, CPU.type)  # or it warns that it has found none
-    try:
-        import deepspeed
-    except ImportError as error:
-        why = "needs the package: pip install '.[deepspeed]' in ElasWave's clone"
-        raise ConfigError("--deepspeed", "", why) from error
-    DEEPSPEED_INTERNALS.check()
-    deepspeed.ops.__compatible_ops__[INFERENCE_EXTENSION] = False
-    return deepspeed
 
 
 @cache
