@@ -56,8 +56,8 @@ def mark_crash_in(word: str, mark: Path) -> None:
 
     It is if a file or function on the stack has `word` in its name, in upper or lower case.
     """
-    if (compiled := library.load(library.CRASHES)) is not None:
-        compiled.elaswave_crashes_watch(word.encode(), bytes(mark.absolute().parent), bytes(mark.absolute()))
+    compiled = library.load(library.CRASHES)
+    compiled.elaswave_crashes_watch(word.encode(), bytes(mark.absolute().parent), bytes(mark.absolute()))
 
 
 def enable() -> None:

@@ -85,7 +85,7 @@ class Backstop:
             return
         self._communicator = communicator
         compiled = library.load(library.BACKSTOP)
-        if compiled is None or (revoke := _nccl_function("ncclCommRevoke")) is None:
+        if (revoke := _nccl_function("ncclCommRevoke")) is None:
             return
         # PYFUNCTYPE keeps the GIL in the call, or the main thread might take it for good just before the abort.
         self._disarm = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p)(("elaswave_backstop_disarm", compiled))

@@ -1,4 +1,4 @@
-"""The loops of `loops.c` as torch operations, for tensors on any device: the same bits, slower.
+"""The loops of `loops.c` as torch operations, for tensors on accelerators: the same bits, slower.
 
 Each line is one operation: a compiler that fused several of them might round once where C rounds twice. On GPUs
 Triton's kernels do the work instead, if they have the same bits there, which a process checks at first use.
@@ -6,11 +6,11 @@ Triton's kernels do the work instead, if they have the same bits there, which a 
 `elaswave doctor` says why a process has fallen back to these operations.
 """
 
-import ctypes
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import pairwise
 from types import ModuleType, SimpleNamespace
 
 import numpy as np
@@ -132,34 +132,6 @@ def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
         target.view(-1).copy_(to_float(tensor[: target.numel()], exponent))
 
 
-def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
-    """Add up several workers' elements and divide them by `weight`, as `loops.mean` does, but without the C library.
-
-    Each of the `pieces` has the addresses of its inputs and its output in host memory; `loops.mean` gives the format.
-    """
-    divisor = torch.tensor(weight, dtype=torch.float32)
-    for size, shift_bits, unit_bits, target, *sources in pieces:
-        shift, unit = struct.unpack("2d", struct.pack("2q", shift_bits, unit_bits))
-        pairs = zip(sources[::2], sources[1::2], strict=True)
-        parts = [_tensor_at(address, width, size) for address, width in pairs if address]
-        if shift:  # fixed-point sums
-            total = torch.zeros(size, dtype=torch.int64)
-            for part in parts:
-                total += part if part.dtype is torch.int64 else _fixed(part, shift)
-            result = (total.double() * unit).float() / divisor
-        else:
-            result = torch.zeros(size, dtype=torch.float32)
-            for part in parts:
-                result += part * (1 / divisor)
-        _tensor_at(target, 4, size).copy_(result)  # 4 bytes: float32
-
-
-def _tensor_at(address: int, width: int, size: int) -> torch.Tensor:
-    """Return the host memory at an address as a tensor: int64 for a `width` of 8 bytes, or else float32."""
-    dtype = torch.int64 if width == torch.int64.itemsize else torch.float32
-    return torch.frombuffer((ctypes.c_char * (width * size)).from_address(address), dtype=dtype)
-
-
 def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Sequence[float]) -> None:
     """Apply one AdamW update on any device, bitwise identical to the C kernel `loops.adamw`.
 
@@ -263,7 +235,7 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
     matrices = list[torch.Tensor]()
     offset = 0
     run_starts = np.flatnonzero(np.diff(lengths, prepend=-1))
-    for first, last in zip(run_starts.tolist(), [*run_starts[1:].tolist(), len(lengths)], strict=True):
+    for first, last in pairwise([*run_starts.tolist(), len(lengths)]):
         size = int(lengths[first])  # neighbouring chunks of the same length
         matrices.append(values[offset : offset + size * (last - first)].view(last - first, size))
         offset += size * (last - first)

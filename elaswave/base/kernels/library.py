@@ -12,6 +12,10 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from elaswave.errors import ElasWaveError
+
+REINSTALL = "with a C compiler on the machine, run `pip install .` in ElasWave's clone again"
+
 _POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_int64
 _FLAG = ctypes.c_int32
@@ -22,7 +26,7 @@ class Library:
     """The description of a C library, compiled as a module beside this one.
 
     That module is never imported, as it has no Python interface. `version` is that of arguments and results, which
-    `version_function` returns; a library of another version isn't used.
+    `version_function` returns; a library of another version is refused.
     """
 
     name: str
@@ -99,11 +103,11 @@ MODULE_SEARCH = Library(
 )
 
 
-def path(library: Library) -> Path | None:
-    """Return the file of a compiled library, or None if it wasn't compiled."""
+def path(library: Library) -> Path:
+    """Return the file of a compiled library. Raises ElasWaveError if the package wasn't installed."""
     spec = importlib.util.find_spec(library.name) or _installed_spec(library)
-    if spec is None or not isinstance(spec.loader, importlib.machinery.ExtensionFileLoader):
-        return None
+    if spec is None:
+        raise ElasWaveError(f"{library.name} is not compiled; {REINSTALL}")
     return Path(str(spec.origin))
 
 
@@ -118,21 +122,15 @@ def _installed_spec(library: Library) -> importlib.machinery.ModuleSpec | None:
 
 
 @cache
-def load(library: Library) -> ctypes.CDLL | None:
-    """Load a library and declare its functions. Return None if it is missing, or of another version."""
-    file = path(library)
-    if file is None:
-        return None
-    try:
-        loaded = ctypes.CDLL(str(file))
-        if getattr(loaded, library.version_function)() != library.version:
-            return None
-        for name, (result, arguments) in library.signatures.items():
-            function = getattr(loaded, name)
-            function.restype = result
-            function.argtypes = arguments
-    except (OSError, AttributeError):
-        return None
+def load(library: Library) -> ctypes.CDLL:
+    """Load a library and declare its functions. Raises ElasWaveError if it is missing, or of another version."""
+    loaded = ctypes.CDLL(str(path(library)))
+    if getattr(loaded, library.version_function)() != library.version:
+        raise ElasWaveError(f"{library.name} was compiled from other sources; {REINSTALL}")
+    for name, (result, arguments) in library.signatures.items():
+        function = getattr(loaded, name)
+        function.restype = result
+        function.argtypes = arguments
     return loaded
 
 
@@ -145,19 +143,16 @@ def simulate(
     caps: tuple[Sequence[int] | None, Sequence[int] | None],
     split: bool,
     in_order: bool,
-) -> tuple[int, list[int]] | None:
+) -> tuple[int, list[int]]:
     """Simulate a pipeline's step in C, and return the end in ticks and the operations in order of their start.
 
-    This is the planner's `timetable.simulate`, given its arguments' attributes. The result is None without the C
-    library. A leg is one member's part of one micro-batch's way through the layers.
+    This is the planner's `timetable.simulate`, given its arguments' attributes. A leg is one member's part of one
+    micro-batch's way through the layers.
 
     Args:
         columns: one sequence for each attribute of the legs: member, times, is_first, forward, backward.
         caps: for each member, the most legs that may be waiting, and the most that may be held.
     """
-    compiled = load(SCHEDULING)
-    if compiled is None:
-        return None
     member, times, is_first, forward, backward = columns
     rows = [array("q", member), array("q", chain.from_iterable(times)), array("B", is_first)]
     rows += [array("q", forward), array("q", backward), *(None if cap is None else array("q", cap) for cap in caps)]
@@ -165,5 +160,7 @@ def simulate(
     start_order = array("q", bytes(24 * len(member)))  # up to three operations for each leg, of 8 bytes each
     num_started = ctypes.c_int64()
     outputs = start_order.buffer_info()[0], ctypes.byref(num_started)
-    end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *outputs)
-    return None if end < 0 else (end, start_order[: num_started.value].tolist())
+    end = load(SCHEDULING).elaswave_simulate(len(member), num_members, *addresses, split, in_order, *outputs)
+    if end < 0:
+        raise MemoryError
+    return end, start_order[: num_started.value].tolist()

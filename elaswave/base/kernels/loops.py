@@ -1,15 +1,11 @@
-"""Inner loops in one pass: in C if it could be compiled when the package was installed, else as torch operations.
-
-Both give the same bits, so members of one job may differ in which they use. All tensors are flat and contiguous, and on
-CPU unless stated otherwise.
-"""
+"""Inner loops in one pass, in C. All tensors are flat and contiguous, and on CPU unless stated otherwise."""
 
 import ctypes
 import struct
 from array import array
 from collections.abc import Sequence
 from functools import cache, lru_cache, partial
-from itertools import chain, pairwise
+from itertools import chain
 
 import numpy as np
 import torch
@@ -17,12 +13,8 @@ import torch
 from elaswave.base.kernels import in_torch
 from elaswave.base.kernels.library import LOOPS, load
 
-MASK = (1 << 64) - 1
-WORD_BYTES = 8
 STATE = 3  # tensors of the state that `adamw` steps: weights, first and second moment
-BLOCK = 1 << 15  # elements at a time without C: copies of them as float64 fit in the second-level cache
 NARROW_BLOCK = 1 << 17  # elements at a time that are added to int32 sums
-CHUNKS = 128  # the same for sums of squares, as a number of chunks
 
 
 def _address(tensor: torch.Tensor, dtype: torch.dtype, length: int) -> int:
@@ -46,14 +38,10 @@ def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is
     `is_first`: overwrite the sums.
     """
     n = values.numel()
-    compiled = load(LOOPS)
-    if compiled is None:
-        parts = zip(values.split(BLOCK), sums.split(BLOCK), strict=True)
-        return float(torch.stack([in_torch.add_fixed(*part, exponent, is_first=is_first) for part in parts]).max())
     if sums.dtype is torch.int32:
         return _add_narrow(values, sums.zero_() if is_first else sums, exponent)
     addresses = _address(values, torch.float32, n), _address(sums, torch.int64, n)
-    add = compiled.elaswave_begin_fixed if is_first else compiled.elaswave_add_fixed
+    add = load(LOOPS).elaswave_begin_fixed if is_first else load(LOOPS).elaswave_add_fixed
     bits = add(*addresses, n, in_torch.magic(exponent))
     return struct.unpack("f", struct.pack("I", bits))[0]
 
@@ -74,24 +62,16 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
         out.copy_(in_torch.to_float(sums, exponent))
         return
     n = len(sums)
-    compiled = load(LOOPS)
-    if compiled is None:
-        for part, target in zip(sums.split(BLOCK), out.split(BLOCK), strict=True):
-            target.copy_(in_torch.to_float(part, exponent))
-    else:
-        addresses = _address(sums, torch.int64, n), _address(out, torch.float32, n)
-        compiled.elaswave_to_float(*addresses, n, in_torch.resolution(exponent))
+    addresses = _address(sums, torch.int64, n), _address(out, torch.float32, n)
+    load(LOOPS).elaswave_to_float(*addresses, n, in_torch.resolution(exponent))
 
 
 def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
     """Return the largest magnitude in each of some float32 tensors; nan for one that contains NaN."""
-    compiled = load(LOOPS)
-    if compiled is None:
-        return [float(tensor.abs().max()) if tensor.numel() else 0.0 for tensor in tensors]
     sizes = array("q", [tensor.numel() for tensor in tensors])
     addresses = array("q", [_address(tensor, torch.float32, size) for tensor, size in zip(tensors, sizes, strict=True)])
     magnitudes = array("f", [0.0] * len(tensors))
-    compiled.elaswave_largest(
+    load(LOOPS).elaswave_largest(
         addresses.buffer_info()[0], sizes.buffer_info()[0], len(tensors), magnitudes.buffer_info()[0]
     )
     return magnitudes.tolist()
@@ -104,12 +84,8 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
     address of the output; then per worker the address of its elements (0: none) and their size in bytes, 4 for float32
     or 8 for fixed-point sums.
     """
-    compiled = load(LOOPS)
-    if compiled is None:
-        in_torch.mean(pieces, weight)
-    else:
-        table = array("q", chain.from_iterable(pieces))
-        compiled.elaswave_mean(table.buffer_info()[0], len(pieces), (len(pieces[0]) - 4) // 2, weight)
+    table = array("q", chain.from_iterable(pieces))
+    load(LOOPS).elaswave_mean(table.buffer_info()[0], len(pieces), (len(pieces[0]) - 4) // 2, weight)
 
 
 @cache
@@ -129,16 +105,10 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
     `values` are float32, or fixed-point sums, which are converted as by `to_float`; on the host. `starts`, ascending
     from 0, has the first element of each chunk.
     """
-    compiled = load(LOOPS)
-    if compiled is None:
-        firsts = [*starts[::CHUNKS].tolist(), len(values)]
-        parts = zip(starts.split(CHUNKS), pairwise(firsts), strict=False)  # none if there are no chunks
-        by_part = [in_torch.square_sums(values[first:last], part - first) for part, (first, last) in parts]
-        return np.concatenate([np.empty(0), *by_part])
     n = len(values)
     chunks = len(starts)
     sums = torch.empty(len(starts), dtype=torch.float64)
-    compiled.elaswave_square_sums(
+    load(LOOPS).elaswave_square_sums(
         *_numbers(values, n), n, _address(starts, torch.int64, chunks), chunks, sums.data_ptr()
     )
     return sums.numpy()
@@ -151,8 +121,6 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
     for its sum; the byte in the weighted words where it begins; its first byte in the values, and the byte after its
     last. A partly covered word is filled with 0.
     """
-    if load(LOOPS) is None:
-        return _weigh(values.detach().view(-1).view(torch.uint8).numpy(), pieces, weights)
     return _weigh_in_c(_address(values, values.dtype, values.numel()), values.nbytes, pieces, weights)
 
 
@@ -161,45 +129,22 @@ def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch
 
     `pieces` selects the byte ranges among the `num_bytes` there; see `weigh`.
     """
-    compiled = load(LOOPS)
     total = ctypes.c_uint64()
-    assert compiled is not None
     words = _address(weights, torch.int64, weights.numel()), weights.numel()
     piece_table = _address(pieces, torch.int64, pieces.numel()), pieces.numel() // 4
-    if not compiled.elaswave_weigh(first, num_bytes, *words, *piece_table, ctypes.byref(total)):
-        raise _piece_out_of_range(num_bytes, weights)
+    if not load(LOOPS).elaswave_weigh(first, num_bytes, *words, *piece_table, ctypes.byref(total)):
+        raise ValueError(f"a piece reaches outside of {num_bytes} bytes and {weights.numel()} weights")
     return total.value
-
-
-def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> int:
-    """Compute the digest sum of `weigh` with numpy, where the C library is missing; `values` are bytes.
-
-    The sum is that of the 64-bit words times their `weights`. Each row of `pieces` has a factor, a byte offset into the
-    weights, and the start and stop of a range of `values`.
-    """
-    total = 0
-    for factor, word_offset, first, last in pieces.tolist():
-        if not (0 <= first <= last <= len(values) and 0 <= word_offset <= weights.nbytes - (last - first)):
-            raise _piece_out_of_range(len(values), weights)
-        misalignment = word_offset % WORD_BYTES
-        words = np.zeros(-(-(misalignment + last - first) // WORD_BYTES), np.int64)
-        words.view(np.uint8)[misalignment : misalignment + last - first] = values[first:last]
-        total += factor * int(np.dot(words, weights.numpy()[word_offset // WORD_BYTES :][: len(words)]))
-    return total & MASK
 
 
 class WeighAll:
     """A callable that sums the results of `weigh` for many tensors with these pieces, modulo 2**64, in one call."""
 
     def __init__(self, pieces_by_tensor: Sequence[np.ndarray]) -> None:
-        self._pieces_by_tensor = pieces_by_tensor
         self._placed = lru_cache(maxsize=1)(partial(_placed, pieces_by_tensor))  # the tensors' addresses rarely change
 
     def __call__(self, tensors: Sequence[torch.Tensor], weights: torch.Tensor) -> int:
         """Return the digest sum of all tensors together; `weights` has a factor for each word, as in `weigh`."""
-        if load(LOOPS) is None:
-            pairs = zip(tensors, map(torch.from_numpy, self._pieces_by_tensor), strict=True)
-            return sum(weigh(tensor, pieces, weights) for tensor, pieces in pairs) & MASK
         memory = tuple((_address(tensor, tensor.dtype, tensor.numel()), tensor.nbytes) for tensor in tensors)
         return _weigh_in_c(*self._placed(memory), weights)
 
@@ -215,10 +160,6 @@ def _placed(pieces_by_tensor: Sequence[np.ndarray], memory: Sequence[tuple[int, 
     pieces = np.concatenate(pieces_by_tensor)
     pieces[:, 2:] += np.repeat([address - first for address, _ in memory], [*map(len, pieces_by_tensor)])[:, None]
     return first, end - first, torch.from_numpy(pieces)
-
-
-def _piece_out_of_range(num_bytes: int, weights: torch.Tensor) -> ValueError:
-    return ValueError(f"a piece reaches outside of {num_bytes} bytes and {weights.numel()} weights")
 
 
 def adamw(
@@ -254,26 +195,13 @@ def adamw(
         in_torch.adamw(before, after, stretches, factors)
         return
     n = before[0].numel()
-    compiled = load(LOOPS)
-    if compiled is None:
-        bounds = stretches.tolist()
-        if any(not 0 <= first <= last <= n for first, last in bounds):
-            raise _stretch_out_of_range(n)
-        old, new = ([tensor.detach().view(-1) for tensor in tensors] for tensors in (before, after))
-        blocks = [(start, min(start + BLOCK, last)) for first, last in bounds for start in range(first, last, BLOCK)]
-        in_torch.adamw(old, new, torch.tensor(blocks), factors)
-        return
     gradient, are_sums = _numbers(before[STATE], n)
     sources = _FourPointers(*(_address(x, torch.float32, n) for x in before[:STATE]), gradient)
     targets = _FourPointers(*(_address(x, torch.float32, n) for x in after))
     stretch_table = _address(stretches, torch.int64, 2 * len(stretches)), len(stretches)
-    if not compiled.elaswave_adamw(sources, targets, are_sums, n, *stretch_table, _Factors(*factors)):
-        raise _stretch_out_of_range(n)
+    if not load(LOOPS).elaswave_adamw(sources, targets, are_sums, n, *stretch_table, _Factors(*factors)):
+        raise ValueError(f"a stretch reaches outside of {n} elements")
 
 
 _FourPointers = ctypes.c_void_p * 4
 _Factors = ctypes.c_float * 8
-
-
-def _stretch_out_of_range(num_elements: int) -> ValueError:
-    return ValueError(f"a stretch reaches outside of {num_elements} elements")

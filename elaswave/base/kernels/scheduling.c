@@ -1,4 +1,4 @@
-/* Simulates the members of a pipeline, event by event; `elaswave/engines/pipeline/planner/timetable.py` does the same, and
+/* Simulates the members of a pipeline, event by event; `tests/support/pipeline_simulation.py` does the same, and
 explains it. */
 
 #include <stdint.h>

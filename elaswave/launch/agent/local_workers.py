@@ -4,7 +4,6 @@ When a process of a job's member ends, its rank alone gets a spare or a new proc
 processes, `restart_coordinator` starts all of them again. `restarts/policy.py` decides for both whether and when.
 """
 
-import os
 from typing import TYPE_CHECKING
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
@@ -26,7 +25,6 @@ from elaswave.launch.agent.script_errors import ScriptErrors
 from elaswave.launch.agent.spares import Spares
 from elaswave.launch.agent.worker_process import kill_together
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
-from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.launch.mailbox import MainWork, Topic
 from elaswave.launch.restarts.agent.restart_coordinator import RestartCoordinator
 from elaswave.launch.restarts.policy import FAILURES_MAX, Action, WorkerEnd, decide
@@ -65,9 +63,6 @@ class LocalWorkers:
         messages for a job that waits for workers.
         """
         self.ranks = LocalRanks(context, program, service)
-        if not write_sandbox.is_available() and not os.environ.get(OWN_PROCESSES):
-            agent_log.error("there is no standby, as %s", write_sandbox.UNAVAILABLE)
-            spares = 0
         self.spares = Spares(self.ranks, spares, max_restarts)
         self.rounds = RestartCoordinator(self.ranks, self.spares, program.script, max_restarts, self._begin_attempt)
         self._program = program

@@ -80,8 +80,6 @@ def modules_that_may_hold(ids: Collection[int]) -> list[tuple[str, Any]]:
     A forked worker that looked at every value in Python would copy much of its memory.
     """
     compiled = library.load(library.MODULE_SEARCH)
-    if compiled is None:
-        return [*sys.modules.items()]
     names = list[str]()
     _SEARCH(("elaswave_search_modules", compiled))(sys.modules, (ctypes.c_void_p * len(ids))(*ids), len(ids), names)
     return [(name, sys.modules.get(name)) for name in names]

@@ -33,14 +33,12 @@ from elaswave.launch.write_sandbox.folder import (
 )
 from elaswave.launch.write_sandbox.history import PRESENT_VARIABLE, file_history, remove_history
 from elaswave.launch.write_sandbox.process import (
-    UNAVAILABLE,
     begin,
     begin_copy,
     end,
     enter_whole_job,
     for_whole_job,
     has_temporary_files,
-    is_available,
     is_sandboxed,
     tighten,
     watch_safetensors,
@@ -48,7 +46,6 @@ from elaswave.launch.write_sandbox.process import (
 
 __all__ = [
     "PRESENT_VARIABLE",
-    "UNAVAILABLE",
     "begin",
     "begin_copy",
     "end",
@@ -56,7 +53,6 @@ __all__ = [
     "file_history",
     "for_whole_job",
     "has_temporary_files",
-    "is_available",
     "is_sandboxed",
     "map_shared",
     "move_to_ends",

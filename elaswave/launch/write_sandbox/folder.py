@@ -253,7 +253,7 @@ def outside_of_sandbox() -> Iterator[None]:
     That is needed to change the sandbox's own folder, which it protects, as from `rm -r /tmp/*`.
     """
     compiled = library.load(library.SEAL)
-    if compiled is None or WHOLE_JOB_VARIABLE in os.environ:  # there is no sandbox, or no way out
+    if WHOLE_JOB_VARIABLE in os.environ:  # there is no way out
         yield
         return
     compiled.elaswave_seal_exempt(True)

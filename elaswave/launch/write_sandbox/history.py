@@ -104,7 +104,7 @@ class FileHistory:
         Call this before the script's first line. `job_paths` are the beginnings of the paths that elaswave itself
         writes. `is_main` is this process's role in the setup.
         """
-        if self.is_on or library.load(library.FILE_HISTORY) is None:
+        if self.is_on:
             return
         FILE_HISTORY.check()
         self._folder = run_folder.resolve() / FOLDER
@@ -133,9 +133,9 @@ class FileHistory:
 
         This ends that training's setup, and publishes which files the setup has read, and which folders it has found.
         """
-        compiled = library.load(library.FILE_HISTORY) if self.is_on and index >= self._trainings_begun else None
-        if compiled is None or self._folder is None:
+        if not self.is_on or index < self._trainings_begun or self._folder is None:
             return
+        compiled = library.load(library.FILE_HISTORY)
         filters = {
             "read": ctypes.string_at(compiled.elaswave_history_filter(), FILTER_BYTES),
             "main" if self._is_main else "other": ctypes.string_at(compiled.elaswave_history_looks(), FILTER_BYTES),
@@ -159,9 +159,8 @@ class FileHistory:
 
     def has_read(self, path: str) -> bool:
         """Return whether code before the loop has opened this file, or one in this folder; rarely, a yes is wrong."""
-        compiled = library.load(library.FILE_HISTORY) if self.is_on else None
         names = os.fsencode(path), os.fsencode(f"{path}/")
-        return compiled is not None and any(map(compiled.elaswave_history_has_read, names))
+        return self.is_on and any(map(library.load(library.FILE_HISTORY).elaswave_history_has_read, names))
 
     def forget_training(self, index: int) -> None:
         """Stop hiding the files that a training has written from new processes, as the job has no other state of it."""
@@ -173,7 +172,7 @@ class FileHistory:
 
         In the write sandbox, that library shows a new worker the files as they were before the training.
         """
-        if self._folder is None or (compiled := library.load(library.FILE_HISTORY)) is None:
+        if self._folder is None:
             return
         sees_past = process.is_sandboxed() and self._has_past
         if sees_past:
@@ -181,7 +180,7 @@ class FileHistory:
         else:
             os.environ.pop(PAST_VARIABLE, None)
         starts = b"".join(os.fsencode(start) + b"\0" for start in self._untracked_prefixes)
-        compiled.elaswave_history(
+        library.load(library.FILE_HISTORY).elaswave_history(
             bytes(self._folder), starts, len(starts), self._trainings_begun, self._is_in_setup, sees_past, self._is_main
         )
 

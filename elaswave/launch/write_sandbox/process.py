@@ -12,7 +12,6 @@ from typing import Any
 from elaswave.base.kernels import library
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
-from elaswave.errors import LaunchError
 from elaswave.launch.worker.hidden_output import STREAMS, hide_output, real_streams, replace_descriptor, show_output
 from elaswave.launch.worker.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.worker.sandbox_hooks import FOLDER_VARIABLE
@@ -40,11 +39,6 @@ SANDBOXED_SAFETENSORS = Patch(
 
 TIMEOUT_VARIABLE = "ELASWAVE_SEAL_TIMEOUT_S"  # `base/kernels/seal.c` reads it
 PRELOAD_VARIABLE = "LD_PRELOAD"
-UNAVAILABLE = (
-    "the write sandbox is not compiled: a replacement or a resumed run repeats the script's code, and may overwrite or "
-    "remove every file that the script writes, such as logs and saved models. Install gcc, then run "
-    "`pip install .` in ElasWave's clone again"
-)
 
 on_change: Callable[[], None] = lambda: None  # noqa: E731 (called when this process is sandboxed, or takes part)
 
@@ -53,11 +47,6 @@ _is_sandboxed = _folder is not None  # also without the library, and so without 
 _may_create_in_replay: bool | None = None  # None before the replay
 _job_paths: Sequence[str] = ()
 _preloaded = ""  # the entry that this process has added to LD_PRELOAD
-
-
-def is_available() -> bool:
-    """Return whether the sandbox's library was compiled; this doesn't load it."""
-    return library.path(library.SEAL) is not None
 
 
 def is_sandboxed() -> bool:
@@ -77,15 +66,12 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
     _is_sandboxed = True
     _may_create_in_replay = None
     _job_paths = job_paths
-    if WHOLE_JOB_VARIABLE in os.environ:
-        pass  # in a sandbox of its own, it would miss the files that the other workers have written
-    elif library.load(library.SEAL) is not None:
+    # In a sandbox of its own, a worker of a sandboxed job would miss the files that the others have written.
+    if WHOLE_JOB_VARIABLE not in os.environ:
         WRITE_SANDBOX.check()
         os.environ[TIMEOUT_VARIABLE] = str(round(timeout_s))
         _use_folder(SandboxFolder.create(job_paths, may_create=True, began_file=began_file))
         watch_safetensors()
-    elif is_available() or "ELASWAVE_NODE_SOCKET" not in os.environ:  # otherwise the agent has said so
-        worker_log.warning(UNAVAILABLE)
     on_change()
     hide_output()
 
@@ -136,8 +122,6 @@ def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
     The programs create no real file, and must end within this context. `job_paths` are prefixes of the paths that stay
     writable.
     """
-    if library.load(library.SEAL) is None:
-        raise LaunchError(UNAVAILABLE)
     folder = SandboxFolder.create(job_paths, may_create=False)
     preloaded = ":".join(filter(None, (os.environ.get(PRELOAD_VARIABLE), folder.library_to_preload())))
     try:

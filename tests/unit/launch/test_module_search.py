@@ -3,9 +3,6 @@
 import sys
 from types import ModuleType, SimpleNamespace
 
-import pytest
-
-from elaswave.base.kernels import library
 from elaswave.launch.worker.import_hooks import modules_that_may_hold, replace_everywhere
 
 
@@ -22,10 +19,7 @@ def add_module(monkeypatch, name, kind=ModuleType, **values) -> dict:
     return names
 
 
-@pytest.mark.parametrize("is_compiled", [True, False])
-def test_every_name_gets_the_replacement(is_compiled, monkeypatch):
-    if not is_compiled:
-        monkeypatch.setattr(library, "load", lambda _: None)
+def test_every_name_gets_the_replacement(monkeypatch):
     first, second, other = object(), object(), object()
     plain = add_module(monkeypatch, "has_both", one=first, alias=first, two=second, other=other)
     lazy = add_module(monkeypatch, "is_lazy", Lazy, two=second)
@@ -35,7 +29,6 @@ def test_every_name_gets_the_replacement(is_compiled, monkeypatch):
     assert lazy["two"] == 2
 
 
-@pytest.mark.skipif(library.load(library.MODULE_SEARCH) is None, reason="needs a C compiler")
 def test_the_search_leaves_out_only_modules_without_the_object(monkeypatch):
     wanted = object()
     add_module(monkeypatch, "has_it", name_in_it=wanted)

@@ -483,9 +483,3 @@ def test_temporary_files_that_a_replay_has_written_are_named(capfd):
 
     sandboxed(work)
     assert "/labels with untrained weights" in capfd.readouterr().err
-
-
-def test_without_the_library_one_line_says_what_is_at_risk(monkeypatch, capfd):
-    monkeypatch.setattr(library, "load", lambda _: None)
-    sandboxed(lambda: (write_sandbox.tighten([]), write_sandbox.end(), sys.stderr.flush()), in_steps=True)
-    assert capfd.readouterr().err.count("may overwrite or remove") == 1

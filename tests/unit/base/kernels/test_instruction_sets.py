@@ -11,8 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from support import torch_loops
 
 from elaswave.base.kernels import library, loops
+from elaswave.base.kernels.loops import scale_bits
 
 ROOT = Path(__file__).parents[4]
 COMPILER = shutil.which("gcc")
@@ -50,7 +52,7 @@ def compiled(
     return {library.LOOPS: found}
 
 
-def everything(length: int) -> list[Any]:
+def everything(loops: Any, length: int) -> list[Any]:
     """What every loop makes of numbers and of fixed-point sums, of all sizes."""
     random = np.random.default_rng(length)
     state = [torch.from_numpy(random.random(length, np.float32)) for _ in range(3)]
@@ -68,7 +70,7 @@ def everything(length: int) -> list[Any]:
     out, means = torch.zeros(length), np.zeros(2 * length, np.float32)
     loops.to_float(sums, out)
     parts = [numbers.data_ptr(), 4, sums.data_ptr(), 8, 0, 0, state[0].data_ptr(), 4]
-    exact = [length, *loops.scale_bits(3), means.ctypes.data, *parts]
+    exact = [length, *scale_bits(3), means.ctypes.data, *parts]
     loops.mean([exact, [length, 0, 0, means[length:].ctypes.data, *parts[:2], 0, 0, *parts[4:]]], 3.7)
     found += [means, np.array(loops.largest([*state, numbers]))]
     return [*found, out.numpy(), loops.add_fixed(numbers, sums), sums.numpy()]
@@ -78,8 +80,6 @@ def everything(length: int) -> list[Any]:
 def test_bits_are_those_of_torch(
     compiled: dict[library.Library, ctypes.CDLL], length: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    results = []
-    for used in (compiled, dict[library.Library, ctypes.CDLL]()):
-        monkeypatch.setattr(loops, "load", used.get)
-        results.append(everything(length))
+    monkeypatch.setattr(loops, "load", compiled.get)
+    results = everything(loops, length), everything(torch_loops, length)
     assert all(np.array_equal(ours, torchs) for ours, torchs in zip(*results, strict=True))

@@ -9,8 +9,6 @@ from support.unseeded import Points
 from torch import nn
 from torch.nn import functional
 
-from elaswave.base.kernels import loops
-from elaswave.base.kernels.library import LOOPS, load
 from elaswave.config import Config
 from elaswave.engines.pipeline.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
@@ -55,13 +53,6 @@ def train(model: object, kind: type[torch.optim.Optimizer] = torch.optim.AdamW, 
 def test_a_sequence_a_list_and_an_object_are_the_same() -> None:
     one = train(nn.Sequential(*modules()), loss=loss)
     assert one == train(modules(), loss=loss) == train(Listed(modules()))
-
-
-@pytest.mark.skipif(load(LOOPS) is None, reason="the package was installed without a compiler")
-def test_a_run_has_the_same_bits_where_nothing_was_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
-    compiled = train(modules(), AdamW, loss=loss)
-    monkeypatch.setattr(loops, "load", lambda library: None)
-    assert train(modules(), AdamW, loss=loss) == compiled
 
 
 @pytest.mark.parametrize("default", [torch.float64, torch.bfloat16])

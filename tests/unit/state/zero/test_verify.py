@@ -7,7 +7,6 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.base.kernels import loops
 from elaswave.state.numerics.digests import BLOCK, combine, digest, digest_of_all
 
 WHOLE = 3 * BLOCK + 1000
@@ -76,12 +75,9 @@ def test_a_length_that_does_not_fit_is_an_error():
         digest([(0, 2)], {"master": torch.zeros(3)})
 
 
-@pytest.mark.parametrize("is_compiled", [True, False])
-def test_many_tensors_have_the_digest_of_each_added_up(is_compiled: bool, monkeypatch: pytest.MonkeyPatch):
+def test_many_tensors_have_the_digest_of_each_added_up():
     tensors = {f"{size}": torch.randn(size) for size in (1, 3, BLOCK + 1, 2 * BLOCK, 0, 7)}
     tensors |= {"half": torch.randn(1001).half(), "double": torch.randn(BLOCK + 5).double()}
     expected = combine(digest([(0, len(one))], {name: one}) for name, one in tensors.items())
-    if not is_compiled:
-        monkeypatch.setattr(loops, "load", lambda library: None)
     assert digest_of_all(tensors) == expected
     assert digest_of_all({}) == 0

@@ -1,24 +1,16 @@
 """The compiled events of a pipeline are those of the readable ones, operation by operation."""
 
-import pytest
 from hypothesis import given, settings
+from support.pipeline_simulation import PipelineSimulation
 from support.planning import jobs
 
-from elaswave.base.kernels.library import SCHEDULING, load
 from elaswave.engines.pipeline.planner.scheduler import make_plan
-from elaswave.engines.pipeline.planner.timetable import (
-    PipelineSimulation,
-    schedule_limits,
-    segments_of,
-    simulate,
-    ticks_of,
-)
+from elaswave.engines.pipeline.planner.timetable import schedule_limits, segments_of, simulate, ticks_of
 
 
-@pytest.mark.skipif(load(SCHEDULING) is None, reason="the package was installed without a compiler")
 @settings(max_examples=150, deadline=None)
 @given(jobs())
-def test_compiled_or_not_members_do_the_same_in_the_same_order(job):
+def test_members_do_the_same_in_the_same_order(job):
     config, view, profile = job
     plan, parallel = make_plan(config, None, view, profile), config.parallelism
     ticks, _ = ticks_of(profile.costs)

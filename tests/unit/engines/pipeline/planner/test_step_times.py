@@ -4,6 +4,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
+from support.pipeline_simulation import PipelineSimulation
 from support.planning import config_of, model_of, plan_of, view_of
 
 from elaswave.config import Schedule
@@ -12,7 +13,6 @@ from elaswave.engines.pipeline.planner.microbatch_resharding import pass_costs, 
 from elaswave.engines.pipeline.planner.pipeline_resharding import memory_limit_of
 from elaswave.engines.pipeline.planner.scheduler import make_plan, step_time
 from elaswave.engines.pipeline.planner.timetable import (
-    PipelineSimulation,
     end_of,
     plan_timetable,
     schedule_limits,
