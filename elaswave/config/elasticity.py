@@ -112,6 +112,9 @@ class Elasticity(Section):
     reports differences. `off` neither replays nor compares. `explicit` also
     [never inspects the script](patches.md#one-switch).
     """
+    rank_stand_ins: bool = False
+    """Let another rank's value [stand in](replacements.md#results-that-affect-the-training) for a missing one in the
+    collectives of a framework's script, whose results are then inexact. Otherwise such a job saves and ends."""
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
     """Share of batches that a second worker recomputes, to detect [silent data
     corruption](guarantees.md#silent-data-corruption). Unless you set it, it applies only on CPUs, with several

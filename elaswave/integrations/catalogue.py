@@ -90,25 +90,11 @@ METRICS_BY_ID = "_metric_attributes"
 SEEDABLE_SAMPLER = ("accelerate.data_loader", "SeedableRandomSampler")
 """The module and the name of Accelerate's subclass of `RandomSampler`, which the Trainer uses."""
 
-# -- calls that only log ---------------------------------------------------------------------------------------
-
-LOGGING_MODULES = ("accelerate.tracking",)
-"""The modules in which every function only logs its arguments."""
-LOGGING_METHODS = {
-    "accelerate.accelerator": ("print", "log"),
-    "lightning.fabric.fabric": ("print", "log", "log_dict"),
-    "lightning_fabric.fabric": ("print", "log", "log_dict"),
-}
-"""The methods that only log their arguments, by the module of their class."""
-MONITORED_MODULES = ("lightning.pytorch.core.module", "pytorch_lightning.core.module")
-"""The modules of the classes whose `log` and `log_dict` record metrics by name, which callbacks may monitor."""
-
 MESSAGES = {
     "unknown optimizer": (
         "an optimizer {} trains {}, and the framework has not got it: give it to accelerator.prepare or fabric.setup, "
         "or return it from configure_optimizers"
     ),
-    "monitor": "a monitor of Lightning",
     "job": "`accelerator.job` or `fabric.job`",
 }
 """The parts of the lower layers' messages that name a framework."""

@@ -61,7 +61,7 @@ def test_kills_change_no_bit_and_lose_no_file(saves, kills, spares, run):
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("kill", ["batch:1:7", "hook:0:13"])
 def test_a_smaller_job_has_the_same_weights_and_does_the_work_of_the_last_rank(kill, run):
-    shrunk, output = run(restarts=0, SAVES="all", DIE=kill)
+    shrunk, output = run(restarts=0, SAVES="all", DIE=kill, ELASWAVE_SETTINGS="--elasticity.rank_stand_ins=true")
     healthy, _ = run(SAVES="all")
     for key in ("weights", "evaluation 2 0", "evaluation 2 1", "saved/sum-last"):
         assert shrunk[key] == healthy[key], output

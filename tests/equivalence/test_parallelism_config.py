@@ -144,7 +144,13 @@ def test_so_it_is_with_shards_and_half_of_the_groups_resume_a_frameworks_checkpo
     case = Case(models, loop, shards=2, **options)
     whole = check_kills(case, tmp_path, starter, kills)
     resume = {"resume": str(tmp_path / "whole" / checkpoint)}
-    resumed = case.elastic(tmp_path / "resumed", workers=2, options=resume, ELASWAVE_WORKERS="4")
+    resumed = case.elastic(
+        tmp_path / "resumed",
+        workers=2,
+        options=resume,
+        ELASWAVE_WORKERS="4",
+        ELASWAVE_SETTINGS="--elasticity.rank_stand_ins=true",
+    )
     assert_close(resumed["weights"], whole["weights"], **EXACTLY)
     if loop == "trainer":
         assert_close(resumed["logs"][-1], whole["logs"][-1], **EXACTLY)

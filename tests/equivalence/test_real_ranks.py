@@ -15,6 +15,7 @@ SCRIPT = str(ROOT / "tests/support/ranks_script.py")
 GATHERS = str(ROOT / "tests/support/gathers_script.py")
 REDUCES = str(ROOT / "tests/support/reducing_script.py")
 FORKED = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
+STAND_INS = "--elasticity.rank_stand_ins=true"
 WAITS = "the script needs rank"
 
 
@@ -163,8 +164,8 @@ def test_a_wait_obeys_sigterm_and_saves_the_step_before(healthy, tmp_path):
 
 
 def test_without_a_replacement_a_plain_loop_shrinks_with_the_same_bits(tmp_path):
-    alone = run(tmp_path / "alone", workers=1, ELASWAVE_WORKERS="3")
-    shrunk = run(tmp_path / "shrunk", restarts=0, DIE="batch:1:2")
+    alone = run(tmp_path / "alone", workers=1, ELASWAVE_WORKERS="3", ELASWAVE_SETTINGS=STAND_INS)
+    shrunk = run(tmp_path / "shrunk", restarts=0, DIE="batch:1:2", ELASWAVE_SETTINGS=STAND_INS)
     assert "the job goes on without rank 1" in shrunk
     assert results_in(shrunk)["digest"] == results_in(alone)["digest"]
 
@@ -193,6 +194,6 @@ def test_a_worker_beyond_the_world_size_stays_out_of_a_script_that_needs_real_ra
 
 @pytest.mark.slow
 def test_it_joins_a_plain_loop_which_keeps_its_bits(tmp_path):
-    output, workers = run_with_further_node(tmp_path / "grown")
+    output, workers = run_with_further_node(tmp_path / "grown", ELASWAVE_SETTINGS=STAND_INS)
     assert workers[-1] == 4, output
     assert results_in(output)["digest"] == results_in(run(tmp_path / "plain"))["digest"]

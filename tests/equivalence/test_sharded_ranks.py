@@ -20,7 +20,9 @@ def healthy(tmp_path_factory) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_sums_that_get_other_scales_have_the_bits_of_batches_that_are_computed_again(healthy, tmp_path):
-    output = run(tmp_path, script=SCRIPT, workers=2, ELASWAVE_WORKERS="3")
+    output = run(
+        tmp_path, script=SCRIPT, workers=2, ELASWAVE_WORKERS="3", ELASWAVE_SETTINGS="--elasticity.rank_stand_ins=true"
+    )
     assert results_in(output)["weights"] == healthy["weights"]
 
 

@@ -1,4 +1,4 @@
-"""Without a replacement, a job shrinks if it only logs the result of a collective, and otherwise saves and ends."""
+"""Without a replacement, a job whose collective needs every rank saves and ends, unless values may stand in."""
 
 import re
 from contextlib import closing
@@ -13,6 +13,7 @@ from support.training import digests
 
 SCRIPT = str(ROOT / "tests/support/steered_script.py")
 FRAMEWORKS = ("accelerate", "sharded", "trainer", "lightning")
+STAND_INS = "--elasticity.rank_stand_ins=true"
 
 
 class Ending(NamedTuple):
@@ -44,7 +45,7 @@ def run(folder: Path, framework: str, use: str, *, fails: bool = False, workers:
 def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_same_bits(framework, tmp_path):
     healthy = run(tmp_path / "healthy", framework, "plateau")
     ended = run(tmp_path / "ended", framework, "plateau", fails=True, DIE="batch:6")
-    assert "may steer the training at steered_script.py:" in ended.output, ended.output
+    assert re.search(r"and \S+ at \w+.py:\d+ needs every rank", ended.output), ended.output
     resumed = run(tmp_path / "resumed", framework, "plateau", ELASWAVE_SETTINGS=ended.resuming)
     assert min(resumed.digests) in (6, 7)
     assert ended.totals | resumed.totals == healthy.totals, resumed.output
@@ -54,18 +55,20 @@ def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_s
 @pytest.mark.slow
 @pytest.mark.draw(2)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_a_job_that_only_logs_it_shrinks(framework, tmp_path):
-    shrunk = run(tmp_path / "shrunk", framework, "log", DIE="batch:6")
+def test_with_stand_ins_it_shrinks(framework, tmp_path):
+    shrunk = run(tmp_path / "shrunk", framework, "log", DIE="batch:6", ELASWAVE_SETTINGS=STAND_INS)
     assert "goes on without rank 1" in shrunk.output
-    assert "may steer" not in shrunk.output
+    assert "lacks rank" in shrunk.output
     assert shrunk.digests[16] == run(tmp_path / "healthy", framework, "log").digests[16]
 
 
-def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(tmp_path):
-    ended = run(tmp_path, "accelerate", "plateau", fails=True, DIE="batch:2")
-    assert "may lack batches after step 1" in ended.output, ended.output
-    assert not ended.totals
+def test_a_job_that_has_shrunk_before_its_first_collective_prints_no_wrong_total_even_after_a_resume(tmp_path):
+    ended = run(tmp_path / "ended", "accelerate", "log", fails=True, DIE="batch:2")
     assert ended.resuming, ended.output
+    resumed = run(tmp_path / "resumed", "accelerate", "log", fails=True, ELASWAVE_SETTINGS=ended.resuming)
+    for ending in (ended, resumed):
+        assert "lack batches after step 1" in ending.output, ending.output
+        assert not ending.totals
 
 
 @pytest.mark.parametrize("kill", only("tail:6", of=["tail:6", "epoch:9"]))
@@ -77,6 +80,11 @@ def test_a_rank_that_fails_outside_of_its_batch_keeps_its_counters_and_names_its
 
 
 @pytest.mark.slow
-def test_a_job_that_is_started_with_fewer_workers_goes_on_and_warns(tmp_path):
-    smaller = run(tmp_path, "accelerate", "plateau", workers=2, ELASWAVE_WORKERS="3")
-    assert "the weights may differ" in smaller.output
+def test_a_job_that_is_started_with_fewer_workers_needs_stand_ins(tmp_path):
+    options = {"workers": 2, "ELASWAVE_WORKERS": "3"}
+    ended = run(tmp_path / "ended", "accelerate", "plateau", fails=True, **options)
+    assert not ended.totals
+    resumed = run(
+        tmp_path / "resumed", "accelerate", "plateau", ELASWAVE_SETTINGS=f"{ended.resuming} {STAND_INS}", **options
+    )
+    assert "lacks rank 2, and repeats the values of other ranks" in resumed.output

@@ -40,11 +40,9 @@ def plateau_of(optimizer):
 
 def end_epoch(own_total, plateau):
     total = own_total.clone()
+    dist.all_reduce(total)
     if STEERS:
-        dist.all_reduce(total)
         plateau.step(total.item())
-    else:
-        dist.all_reduce(total)
     print(f"TOTAL {total.item():.2f};", flush=True)
 
 

@@ -1,6 +1,7 @@
 """Implements a script's gathers and broadcasts: before a training, in a batch, between steps, and after it."""
 
 import copy
+import os
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,22 +12,21 @@ from torch.utils._pytree import tree_map
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel
-from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework, is_relay
+from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
-from elaswave.launch.worker import arrival, successor
+from elaswave.launch.launch_settings import elasticity_of
+from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.status import this_worker
+from elaswave.script.loop.collectives.missing_rank_guard import lacks_batches, lacks_rank
 from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.world import World
 
-METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
-# By prefix of a collective's name, the number of arguments that it overwrites.
-OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
 MAY_REPEAT = (
@@ -38,7 +38,7 @@ FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 
 @dataclass(eq=False)
 class Collectives:
-    """Collects the values of all ranks for a collective, and warns if some ranks are missing.
+    """Collects the values of all ranks for a collective, and refuses one that lacks a rank.
 
     Attributes:
         before: exchanges values before the first training.
@@ -46,7 +46,6 @@ class Collectives:
         has_gathered: the script has called a collective in the last evaluation in which it has got all batches.
         has_all_batches: the script's variables cover all batches of that evaluation, and weren't gathered in it.
         follows_imitation: such an evaluation has run since the last training batch or evaluation divided by rank.
-        knows_rank: the script has asked for its rank since the last batch or collective.
         is_in_share: the script loops over its rank's share of an evaluation.
         has_divided_loop: the ranks have divided a loop over a Trainer's loader since the last batch of a training.
     """
@@ -58,7 +57,6 @@ class Collectives:
     has_gathered: bool = False
     has_all_batches: bool = False
     follows_imitation: bool = False
-    knows_rank: bool = False
     is_in_share: bool = False
     has_divided_loop: bool = False
 
@@ -99,7 +97,7 @@ class Collectives:
         be the result of `combine`.
 
         The cases are: code that sees a world size of 1, a rank that this worker simulates, a training batch, and code
-        outside of batches. In the last case, the value of a failed rank is substituted, with a warning.
+        outside of batches. In the last case, a missing rank is an error, unless the user allows stand-ins.
         """
         place = self._world.place
         if place is ScriptRegion.ALONE:
@@ -117,17 +115,14 @@ class Collectives:
         combine = None if self.has_all_batches or self.follows_imitation else combine
         values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source, combine) or {}
         if exchange.COMBINED in values:
-            self._review(call, [value, values[exchange.COMBINED]], is_true=True)
-            self.knows_rank = False
+            self._review(call, [], is_complete=True)
             return [values[exchange.COMBINED]]
         if source is not None and (source in values or not values):
             is_following = (loop := self._world.loop) is not None and loop.is_catching_up
             return [value if source == rank and not is_following else values.get(source, value)]
         if values:
             has_all_values = all(other in values for other in range(self._world.size))
-            self._review(
-                call, () if self.has_all_batches and not has_all_values else [*values.values()], is_true=has_all_values
-            )
+            self._review(call, [*values.values()], is_complete=has_all_values)
         if self.has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
             self._role.tell(HAS_ALL.format(call=call))
             return [value]
@@ -163,8 +158,9 @@ class Collectives:
             exchange.check_storable(call, value)
             values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size, combine)
             if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
-                # A combined result that differs from this rank's value shows that the ranks differ.
-                self._review(call, [value, *(values or ())], is_true=values is not None)
+                # With all workers, values are lacking only in a pass that a failure has hit, or that is repeated.
+                is_complete = values is not None or len(loop.workers.ids) == self._world.size
+                self._review(call, [value], is_complete=is_complete)
             if values is not None:
                 return values
             if is_of_script and not loop.script.will_put_back:
@@ -173,27 +169,33 @@ class Collectives:
         own_rank = self._world.rank
         return [value if rank == own_rank else detached for rank in range(self._world.size)]
 
-    def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
-        """Check that a collective's result with a missing rank doesn't affect control flow, as by an early stop.
+    def _review(self, call: str, values: Sequence[Any], *, is_complete: bool) -> None:
+        """Raise NotElastic if the result of a collective outside of batches may be inexact; see `MissingRankGuard`.
 
-        With `is_true`, no rank is missing, and it is only recorded whether the ranks' `values` differ. Otherwise a
-        substitute was used, and this may warn or raise NotElastic; see `MissingRankGuard`. `call` names the collective
+        `values` are those of the present ranks, and with `is_complete` no rank is missing. `call` names the collective
         and its line.
         """
-        loop = self._world.loop
-        caller = calling_frame()
-        is_of_share = self.is_in_share and (is_true or not self.has_divided_loop)
-        if loop is None or loop.is_catching_up or is_of_share or (caller is not None and is_framework(caller)):
+        loop = self._world.loop or main_tasks.last_loop()
+        settings = elasticity_of({}, os.environ) if loop is None else loop.member.config.elasticity
+        is_of_share = self.is_in_share and (is_complete or not self.has_divided_loop)
+        if settings.rank_stand_ins or is_of_share or self._is_catching_up:
             return
-        frame = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) in METRICS)
-        is_of_metric = frame is not caller
-        num_outputs = 0 if is_of_metric else next((n for name, n in OUTPUTS.items() if call.startswith(name)), 0)
-        steering = loop.ranks.steering
-        site = steering.site_of(call, frame, num_outputs=num_outputs, is_of_metric=is_of_metric)
-        if is_true:
-            steering.note_true_values(site, values)
-        elif warning := steering.review_stand_in(site, frame, values):
-            self._role.tell(warning)
+        # The adapters give a framework's own sums the same value on every worker.
+        caller = calling_frame()
+        if caller is not None and is_framework(caller) and (is_complete or exchange.are_equal(values)):
+            return
+        if loop is not None and (step := loop.ranks.steering.last_complete_step) is not None:
+            raise lacks_batches(call, step)
+        if not is_complete:
+            raise lacks_rank(call, self._world.size)
+        if loop is not None and (loop.member.has_committed_step or loop.status.is_in_step):
+            loop.ranks.steering.note_collective(call)
+
+    @property
+    def _is_catching_up(self) -> bool:
+        """Whether this process only follows the script to where the others are, so that its results don't count."""
+        loop = self._world.loop
+        return self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
 
     def exchange_outside(
         self, call: str, rank: int, value: Any, source: int | None, combine: Combine | None = None
@@ -212,25 +214,13 @@ class Collectives:
         return self.before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return a value for every rank; a missing rank gets a copy of a surviving rank's, with a warning.
-
-        Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
-        """
+        """Return a value for every rank; a missing rank gets a copy of a surviving rank's, with a warning."""
         ranks = range(self._world.size)
         present_values = [values[rank] for rank in sorted(values)]
-        knew_rank = self.knows_rank
-        self.knows_rank = False
         missing = [str(rank) for rank in ranks if rank not in values]
-        loop = self._world.loop
-        is_catching_up = (
-            self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
-        )
-        if missing and not is_catching_up and not (len(present_values) > 1 and exchange.are_equal(present_values)):
-            lacking = f"rank {', '.join(missing)}"
-            if knew_rank and loop is None:
-                reason = f"lacks {lacking}, and the script may have divided its work by rank"
-                raise NotElastic("a collective", call, reason, "run that part again with all workers")
-            self._role.tell(FILLED.format(call=call, ranks=lacking))
+        are_alike = missing and len(present_values) > 1 and exchange.are_equal(present_values)
+        if missing and not (are_alike or self._is_catching_up):
+            self._role.tell(FILLED.format(call=call, ranks=f"rank {', '.join(missing)}"))
         return [values[rank] if rank in values else copy.deepcopy(_stand_in(present_values, rank)) for rank in ranks]
 
 

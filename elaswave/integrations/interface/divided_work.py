@@ -96,7 +96,6 @@ def divides_early_work(world: World) -> bool:
 
 def _note_divided_work(world: World) -> None:
     """Note that each rank does its own part of what follows, so that the next collective needs all of them."""
-    world.collectives.knows_rank = True
     world.collectives.follows_imitation = False
     world.collectives.has_all_batches = False
 

@@ -5,14 +5,6 @@ and can't know what they got. Nothing is pickled.
 
 ## Limits (frameworks): Collectives outside of batches
 
-Where the job waits for a replacement, a collective has all ranks. Elsewhere a value stands in for a missing rank's:
-
-- Between two batches of a step, as after `backward` with accumulation: the worker's own, and so for every other rank.
-- Between two steps, or after the training if the job can't restart: that of another rank.
-
-A message says so; in the second case only if the remaining workers differ in their values. After a training, a missing
-value is an error if the script has asked for its rank, as it may have divided its work.
-
 Before the first training run, up to 1,000 values of 16 MB pass through `collectives/` in the run folder. A script's own
 evaluation may exchange 256 MB for each rank there; beyond that, the script falls back. Ranks that meet with different
 kinds of collectives get an error. A replacement reads the results by the script's line. So it may leave out calls, as

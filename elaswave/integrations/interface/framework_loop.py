@@ -67,23 +67,6 @@ def vouch_for(job: Job, kept_object: Any) -> None:
     loop_of(job).kept.vouch_for(kept_object)
 
 
-def follow_monitors(job: Job, is_monitored: Callable[[str | None], bool]) -> None:
-    """Tell the job which logged metrics the framework acts on, as in early stopping: those must not lack a rank.
-
-    `is_monitored` gets a metric's name, or None for an unknown name.
-    """
-    loop_of(job).ranks.steering.is_monitored = is_monitored
-
-
-def note_metric_object(job: Job, name: str) -> None:
-    """Tell the job that a metric object, as of torchmetrics, is logged under this name.
-
-    Such an object gathers its own states from the ranks, which matters if the framework acts on that metric.
-    """
-    steering = loop_of(job).ranks.steering
-    steering.monitors_metric_object |= steering.is_monitored(name)
-
-
 def trackers(job: Job) -> Trackers:
     """Return the runs of experiment trackers, which the next main worker continues."""
     return loop_of(job).reports.trackers

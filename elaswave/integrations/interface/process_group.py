@@ -12,8 +12,8 @@ reduction's time grows with their number.
 Tensors on the model's GPU travel through NCCL once it has formed, and the host waits for the result. Before and after a
 training, and for tensors on the host, values pass through host memory.
 
-In an epoch's last step, the rows of a smaller batch are repeated or cut to fit a gather's shape. In other steps, a
-gather of uneven parts does the same with a warning, and a broadcast raises an error.
+In an epoch's last step, the rows of a smaller batch are repeated or cut to fit a gather's shape. In other steps,
+parts that don't fit are refused.
 
 During a training, `all_reduce` and `reduce` take a tensor of more than 2^18 elements in slices, and so does `broadcast`
 in a batch. They need about four times its memory on any number of ranks, and it must have the same size on all.
@@ -101,7 +101,7 @@ SEES_ONE_PROCESS = (
 )
 OF_OTHER_RANK = ("has the subgroup of the rank that this worker was before a failure", "resume with all workers")
 NOT_TOGETHER = ("meets another call of a rank outside of its group", "let all ranks call it, each in its own group")
-UNEVEN_GATHER = "the ranks give {name} different numbers of rows, so those of other ranks are repeated or cut"
+UNEVEN_GATHER = ("gets parts of different sizes from the ranks", "pad them, or use all_gather_object")
 
 _AnyGroup: Any = dist.ProcessGroup  # its stubs have overloads that torch never calls on a subclass
 
@@ -318,15 +318,20 @@ class RankGroup(_AnyGroup):
             return self._in_slices(operation, tensor, combine)
         return combine(self._of_all(operation, tensor.detach(), combine))
 
-    def _gathered(self, operation: str, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """All-gather a tensor; if the sizes differ, warn, or raise `_Unfitting` so that `run_collective` joins them."""
+    def _gathered(self, operation: str, tensor: torch.Tensor, outputs: Tensors) -> list[torch.Tensor]:
+        """All-gather a tensor, for `outputs` with the sizes that the caller expects.
+
+        Uneven parts raise `_Unfitting`, so that `run_collective` joins them, or NotElastic if they don't fit.
+        """
         parts = self._of_all(operation, tensor.detach())
         takes_uneven_parts = present.call is not None and present.call.takes_uneven_parts
         is_filled_up = _may_have_smaller_batch(self._world) and all(part.numel() for part in parts)
-        if takes_uneven_parts and not is_filled_up and any(part.numel() != tensor.numel() for part in parts):
+        are_uneven = any(part.numel() != tensor.numel() for part in parts)
+        if takes_uneven_parts and not is_filled_up and are_uneven:
             raise _Unfitting(*parts)
-        if not _may_have_smaller_batch(self._world) and any(part.numel() != tensor.numel() for part in parts):
-            self._role.tell(UNEVEN_GATHER.format(name=operation))
+        do_fit = all(part.numel() == output.numel() for part, output in zip(parts, outputs, strict=False))
+        if are_uneven and not (do_fit or _may_have_smaller_batch(self._world)):
+            raise NotElastic("a collective", f"dist.{operation}", *UNEVEN_GATHER)
         return parts
 
     def _for_this_rank(self, output: torch.Tensor, parts: Tensors) -> torch.Tensor:
@@ -356,18 +361,20 @@ class RankGroup(_AnyGroup):
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> dist.Work:
         self._check_room(outputs[0])
-        return _filled([*chain(*outputs)], [*chain(*[self._gathered("all_gather", tensor) for tensor in inputs])])
+        parts = [self._gathered("all_gather", *pair) for pair in zip(inputs, outputs, strict=True)]
+        return _filled([*chain(*outputs)], [*chain(*parts)])
 
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> dist.Work:
         return _filled([*chain(*outputs)], [*chain(*self._of_all("all_gather_coalesced", _detached(inputs)))])
 
     def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
-        parts = [with_rows_of(input, part).reshape(-1) for part in self._gathered("all_gather_into_tensor", input)]
+        gathered = self._gathered("all_gather_into_tensor", input, [input] * self.size())
+        parts = [with_rows_of(input, part).reshape(-1) for part in gathered]
         return _filled([output], [torch.cat([part.to(output.device) for part in parts]).view(output.shape)])
 
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> dist.Work:
         self._check_room(outputs[0] if outputs else ())
-        parts = self._gathered("gather", inputs[0])
+        parts = self._gathered("gather", inputs[0], outputs[0] if outputs else [])
         return _filled(outputs[0], parts) if outputs else completed_work([])
 
     def gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any) -> dist.Work:

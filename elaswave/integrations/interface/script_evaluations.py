@@ -105,7 +105,6 @@ class ScriptEvaluations:
         self._world.forget_other_compiled_rank()
         self._collectives.follows_imitation = False
         self._collectives.has_all_batches = False
-        self._collectives.knows_rank = False
         if (loop := self._world.loop) is not None:
             loop.collectives.begin_work()
             if self._world.tasks.are_open and loop.status.is_computing:

@@ -205,7 +205,6 @@ class World:
         """
         if self.place is not ScriptRegion.OUTSIDE or not successor.is_script_asking():
             return self.rank
-        self.collectives.knows_rank = True
         self.collectives.has_all_batches = False
         # The script may store its rank.
         if self.loop is None and self.interim_membership is None:

@@ -24,7 +24,6 @@ from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import hook_of, only_loader
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, logged_names, run_ids_of, update_role
-from elaswave.integrations.lightning.monitors import steering_metrics
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
 from elaswave.integrations.lightning.refusals import refuse_synchronized_statistics
 from elaswave.integrations.lightning.slots import AccumulationSlots
@@ -195,8 +194,7 @@ class Fit:
         scaler = getattr(strategy.precision_plugin, "scaler", None)
         job.keep(*strategy.optimizers, *schedulers, progress, *([scaler] if scaler else []))
         framework_loop.vouch_for(job, progress)
-        step_log = StepLog(module, strategy.workers, partial(framework_loop.note_metric_object, job))
-        framework_loop.follow_monitors(job, steering_metrics(trainer))
+        step_log = StepLog(module, strategy.workers)
         module.log = in_place_of(module, "log", step_log.log)
         strategy.slots = AccumulationSlots(trainer, strategy.runtime, strategy.workers, step_log, rows)
         progress.rewind = strategy.slots.rewind

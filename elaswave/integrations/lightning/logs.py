@@ -248,9 +248,8 @@ def _reduced(step: Step, name: str, options: Mapping[str, Any], workers: int) ->
 class StepLog:
     """What a module logs in the batches of a step, for the `workers` that the run has started with."""
 
-    def __init__(self, module: Any, workers: int, on_metric_object: Callable[[str], None]) -> None:
+    def __init__(self, module: Any, workers: int) -> None:
         """Prepare to collect what a LightningModule passes to `self.log` over all batches of an optimizer step."""
-        self._on_metric_object = on_metric_object
         self._module = module
         self._workers = workers
         self._step: Any = None
@@ -270,8 +269,6 @@ class StepLog:
         """
         module = self._module
         if hasattr(value, "compute"):
-            if module.training:
-                self._on_metric_object(name)
             type(module).log(module, name, value, *args, **more)
             return
         options = more | dict(zip(LOG_OPTIONS, args, strict=False))

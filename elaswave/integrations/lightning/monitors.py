@@ -8,23 +8,19 @@ warning says so if the ranks have logged different values.
 """
 
 import copy
-import inspect
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import torch
 
-from elaswave.base.user_code import module_of
-from elaswave.integrations import lightning_names
 from elaswave.integrations.lightning.package import callbacks
 from elaswave.integrations.trainer.attributes import shadowed
 
 KEY = "monitors"  # in the states of a Trainer
-METRICS = {"callback_metrics", "logged_metrics", "progress_bar_metrics"}  # its properties that have what was logged
 
 
 def differing(by_rank: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
@@ -34,25 +30,6 @@ def differing(by_rank: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
     """
     values = {name: [numbers.get(name, first) for numbers in by_rank] for name, first in by_rank[0].items()}
     return {name: of_ranks for name, of_ranks in values.items() if len({*map(repr, of_ranks)}) > 1}
-
-
-def steering_metrics(trainer: Any) -> Callable[[str | None], bool]:
-    """Return a function that tells whether a scheduler, an early stop or the script's hooks may act on a metric.
-
-    It takes the metric's name, or None for an unknown name.
-    """
-    if any(map(_reads_metrics, [trainer.lightning_module, *trainer.callbacks])):
-        return lambda _: True
-    names = {config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau}
-    names.update(callback.monitor for callback in trainer.early_stopping_callbacks)
-    return lambda name: bool(names if name is None else names & {name, f"{name}_step", f"{name}_epoch"})
-
-
-def _reads_metrics(hooks: object) -> bool:
-    """Return whether a method that isn't Lightning's own mentions one of the Trainer's `METRICS`."""
-    kinds = (kind for kind in type(hooks).__mro__ if module_of(kind).partition(".")[0] not in lightning_names.PACKAGES)
-    methods = (inspect.unwrap(part) for kind in kinds for part in vars(kind).values() if inspect.isfunction(part))
-    return any(inspect.isfunction(method) and METRICS.intersection(method.__code__.co_names) for method in methods)
 
 
 class Monitors:

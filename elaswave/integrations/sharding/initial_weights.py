@@ -3,23 +3,30 @@
 A script may seed each rank differently, or load its weights only on rank 0.
 
 Each worker reads its whole model once to compare it, and the tensors that differ go through a file that stays in the
-run folder. On several nodes, or after the job's first step, each worker keeps its shard of its own model, as with plain
-FSDP2, and a message says so.
+run folder. On several nodes, workers that share a run folder only compare their models, and refuse different ones.
+After the job's first step, each worker keeps its shard of its own model, as with plain FSDP2, and a message says so.
 """
 
 import itertools
+from pathlib import Path
 
 from torch import nn
 
+from elaswave.base.files import write_file
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, launched
-from elaswave.integrations.interface.evaluation.early_weights import adopt_weights_of_main
+from elaswave.integrations.interface.evaluation.early_weights import adopt_weights_of_main, digest_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import is_worker
 from elaswave.run.run_folder import has_begun
 
 NOT_BROADCAST = (
-    "rank 0's weights aren't broadcast on several nodes, or after the job's first step: each worker keeps its shard of "
-    "its own model. Build the same model on all ranks; see docs/fsdp.md#initial-weights"
+    "rank 0's weights aren't broadcast after the job's first step: each worker keeps its shard of its own model. Build "
+    "the same model on all ranks; see docs/fsdp.md#initial-weights"
+)
+DIFFERS = (
+    "has other weights on another rank, and those of rank 0 aren't broadcast on several nodes",
+    "set one seed before the model is built, and load its weights on all ranks",
 )
 
 _numbers = itertools.count()
@@ -32,9 +39,21 @@ def start_from_rank_0(model: nn.Module) -> None:
     if folder is None or not is_worker() or (workers < 2 and arrival.has_one_node()):
         return
     # A script that starts again later may have loaded a checkpoint, which the first start's weights must not replace.
-    if has_begun(folder) or not arrival.has_one_node():
+    if has_begun(folder):
         if not successor.is_successor():  # that one gets the job's weights
             launched.role.tell(NOT_BROADCAST)
         return
-    rank = None if arrival.is_spare() else exchange.launched_rank()
-    adopt_weights_of_main(model, f"sharded-{next(_numbers)}", rank, workers)
+    name = f"sharded-{next(_numbers)}"
+    if arrival.has_one_node():
+        adopt_weights_of_main(model, name, None if arrival.is_spare() else exchange.launched_rank(), workers)
+    elif not arrival.is_spare():
+        check_same_weights(model, folder / exchange.FOLDER / name)
+
+
+def check_same_weights(model: nn.Module, digest_file: Path) -> None:
+    """Raise NotElastic if the worker that has come here first has left the digest of other weights."""
+    digest = str(digest_of(model))
+    digest_file.parent.mkdir(parents=True, exist_ok=True)
+    write_file(digest_file, digest, overwrites=False)
+    if digest_file.read_text() != digest:
+        raise NotElastic("model", type(model).__name__, *DIFFERS)

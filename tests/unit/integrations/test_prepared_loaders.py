@@ -41,7 +41,13 @@ def accelerator(monkeypatch):
     made.end_training()
 
 
-def test_the_group_keeps_torchs_contract_or_refuses(accelerator, tmp_path):
+def test_a_collective_that_lacks_a_rank_is_refused_before_the_training(accelerator):
+    with pytest.raises(NotElastic, match=r"lacks a rank.*rank_stand_ins"):
+        accelerator.gather(torch.ones(1))
+
+
+def test_the_group_keeps_torchs_contract_or_refuses(accelerator, monkeypatch, tmp_path):
+    monkeypatch.setenv("ELASWAVE_SETTINGS", "--elasticity.rank_stand_ins=true")
     assert accelerator.job.member.config.elasticity.collective_timeout_s == 4 * 3600
     for number, kind in ((40_000, torch.half), (2**24 + 1, torch.int64)):
         dist.all_reduce(tensor := torch.tensor(number, dtype=kind), dist.ReduceOp.AVG)

@@ -15,8 +15,8 @@ loop, may count twice. Work under `is_last_process` is never repeated after the 
 - if the weights have changed since, as by `load_best_model_at_end`, or the script has dropped its trainer;
 - after any but the script's first training run, unless `checkpoint.every_steps` is set.
 
-A collective then lacks the failed rank, which is an error if the script has asked for its rank. The survivors compute
-its share of the Trainer's or Lightning's evaluation. If a rank has failed before a framework's `predict`, the survivors
+A collective then lacks the failed rank, and the job saves and ends with an error. The survivors compute that rank's
+share of the Trainer's or Lightning's evaluation. If a rank has failed before a framework's `predict`, the survivors
 divide all data among themselves, and say so. A failure within Lightning's `predict` ends the job.
 """
 

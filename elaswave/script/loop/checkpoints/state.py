@@ -72,6 +72,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "beside": loop.kept.extra_state(),
         "kept": loop.kept.states(),
         "files": loop.files.state(),
+        "complete": loop.ranks.steering.last_complete_step,
         **loop.carried_gradients.state(is_used=loop.has_updated_in_step),
     }
 
@@ -107,6 +108,7 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     loop.data.batches.resume(state)
     loop.reports.trackers.resume(state.get("trackers", {}), logs=loop.is_main)
     loop.files.load(state.get("files"))
+    loop.ranks.steering.last_complete_step = state.get("complete")
     loop.status.weight_digests = Digests()
     loop.engine.num_shared = len(loop.kept.objects)
 

@@ -87,7 +87,7 @@ class BatchCollectives:
         self._are_of_script = False  # the script's own code calls collectives, and may keep their results
         self._own_round_size = 0  # like `round_size`, but as seen by this worker alone
         self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
-        self._stored_ranks = StoredRanks(loop.kept, loop.workers, loop.status)
+        self._stored_ranks = StoredRanks(loop.kept, loop.status)
         self._batch: OpenBatch | None = None
         self._knowledge = dict[RoundPosition, KnownResults]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number

@@ -2,19 +2,17 @@
 
 Such a model finds its own part of the result by that number. A survivor would use its own in a failed rank's batch.
 
-So a framework's loop falls back. A loop over a prepared loader only warns. A rank that is stored outside of the model
-has the same effect, and is not found.
+So a framework's loop falls back. If it is too late for that, and in a loop over a prepared loader, the job can't
+shrink. A rank that is stored outside of the model has the same effect, and is not found.
 """
 
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.kept import KeptObjects
-from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.loop.steps.assignment import BatchAssignment
 
@@ -37,10 +35,9 @@ class _Comparison(Enum):
 class StoredRanks:
     """Compares the models' integers with the workers' ranks, once, in the first pass in which the script gathers."""
 
-    def __init__(self, kept: KeptObjects, workers: ActiveWorkers, status: LoopStatus) -> None:
+    def __init__(self, kept: KeptObjects, status: LoopStatus) -> None:
         """Prepare the check for a model that has cached its rank, which would be wrong for a failed rank's batch."""
         self._kept = kept
-        self._workers = workers
         self._status = status
         self._comparison = _Comparison.NOT_NEEDED
 
@@ -66,10 +63,9 @@ class StoredRanks:
         ]
 
     def review(self, reports: Sequence[Sequence[str] | None], ranks: "Ranks") -> None:
-        """Warn of a model attribute that holds the rank on every worker, or raise NotElastic so the script falls back.
+        """Keep the job from shrinking if a model's attribute holds the rank on every worker.
 
-        A cached rank is wrong when a survivor computes a failed rank's batch. No fallback is needed if survivors wait
-        for a replacement, as in a script's own loop.
+        Raises NotElastic if workers compute other ranks' batches already, or if a framework's loop can still fall back.
         """
         if self._comparison is _Comparison.DUE:
             self._comparison = _Comparison.DONE
@@ -78,7 +74,7 @@ class StoredRanks:
         if paths := set[str].intersection(*({*(report or ())} for report in reports)):
             refusal = NotElastic("the attribute", min(paths), *STORED_RANK)
             keeps_ranks = (ranks.size or ranks.sharded.size) and not self._status.kind.is_of_framework
-            if this_worker.is_unedited and this_worker.may_fall_back and not keeps_ranks:
+            falls_back = this_worker.is_unedited and this_worker.may_fall_back and not keeps_ranks
+            if falls_back or not ranks.are_own:
                 raise refusal
-            if self._workers.is_first:
-                worker_log.warning(str(refusal))
+            ranks.steering.finding = str(refusal)

@@ -102,7 +102,7 @@ class Ranks:
         )
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop.member, loop.engine, loop.script, loop.replay, loop.workers, loop.status, self)
-        self.steering = MissingRankGuard(loop.member, loop.replay, loop.status, loop.data, self)
+        self.steering = MissingRankGuard(loop.member)
         self.step_copies = StepCopies(loop.member, loop.kept, loop.replay, self)
         self.size = 0
         self.mode = Mode()
@@ -334,7 +334,10 @@ class Ranks:
         if self.mode == Mode():  # the training has begun with imitated ranks
             self.mode = Mode(version=1)
         self.sharded.begin_step()
-        self.steering.begin_step()
+        size = self.size or self.sharded.size
+        has_other_size = size > 1 and len(self._loop.workers.ids) != size
+        if has_other_size and not (self.are_real or self._loop.is_catching_up):
+            self.steering.note_shared_batches()
         self.has_evaluated = False
         self.snapshots.for_checkpoint = {}
 
@@ -587,6 +590,8 @@ class Ranks:
         if not (is_own_loop or loop.status.is_between_steps):  # the step goes on, and a checkpoint would be of its end
             self.snapshots.for_checkpoint = {}
         self._why_imitated = lacking
+        if loop.status.is_computing:
+            self.steering.note_shared_batches()
         if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.why_unshrinkable):
             evaluations = ", and evaluations see all batches" if is_own_loop else ""
             worker_log.warning(IMITATED.format(ranks=ranks, why=why, evaluations=evaluations))

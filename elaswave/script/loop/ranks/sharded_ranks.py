@@ -13,8 +13,7 @@ A restart loses no step and changes no bit. These failures need one:
 
 - In a step of a loop that can't shrink, such as `range` with `next`; in a step that has advanced another iterator; or
   in one after which the script leaves its loop. If no replacement comes, the job ends with the command that resumes.
-- Between two loops or after the last, if a collective follows. If no replacement comes, another rank's value stands in,
-  and a message says so; a job whose loop can't shrink ends.
+- Between two loops or after the last, if a collective follows. If no replacement comes, the job saves and ends.
 
 If no collective follows, the survivors wait before their next step. The replacement then gets their values of the
 variables that have changed since the loop, and a message names those that have differed between the ranks.

@@ -8,7 +8,7 @@ rounds before that hook, and `.grad` there has the sum of all its batches so far
 
 In a job that shrinks, a worker may compute a batch when the hooks after its round have already run. That batch still
 sees its own round: `sync_gradients`, `num_input_tokens_seen`, and the script's variables that only those hooks change.
-A variable that batches change, too, keeps its latest value, and a message names it. For this, a script with such a hook
+If batches change such a variable, too, the job saves and ends. For this, a script with such a hook
 pays for a snapshot of its variables in each substep, and for one more copy of its unsharded gradients.
 
 The same holds for a framework's hooks at the start and the end of a batch, and for its `optimizer_step` up to its
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
 END_OF_ROUND: Any = object()  # comes in place of a batch
 SEES_LATER_VALUES = (
-    "a batch is computed after the hooks that follow it, and sees their changes of {paths}. If its loss depends on "
-    "these, the training differs from torchrun's; see docs/replacements.md#without-a-replacement"
+    "changed by a hook between batches, which a job that has shrunk runs before some of the earlier batches",
+    "go on with all workers, or change it either in batches or in hooks",
 )
 CHANGES_GRADIENTS = (
     "changes the gradients of the batches so far, which are in the exact sums already",
@@ -201,8 +201,7 @@ class RoundHooks:
         with timeline.in_round(own_round):
             yield
         if own_round < timeline.round and timeline.unrecorded:
-            paths = format_paths(sorted(timeline.unrecorded))
-            self._loop.checks.hints.notices.tell("late batch", SEES_LATER_VALUES.format(paths=paths))
+            raise NotElastic("a variable", format_paths(sorted(timeline.unrecorded)), *SEES_LATER_VALUES)
 
     @torch.no_grad()
     def add_gradients(self) -> None:

@@ -10,9 +10,8 @@ from elaswave.script.loop.collectives import stored_ranks
 from elaswave.script.loop.collectives.batch_collectives import BatchCollectives
 
 
-def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_back=True, real_ranks=0):
-    warnings, workers = [], []
-    monkeypatch.setattr(stored_ranks.worker_log, "warning", warnings.append)
+def finding_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_back=True, real_ranks=0, are_own=True):
+    steering, workers = SimpleNamespace(finding=""), []
     monkeypatch.setattr(stored_ranks, "this_worker", SimpleNamespace(is_unedited=True, may_fall_back=may_fall_back))
     for rank, value in enumerate(values):
         model = nn.Sequential(nn.Linear(1, 1), nn.Softmax(0))
@@ -21,8 +20,7 @@ def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_bac
             assignment=SimpleNamespace(turn=rank),
             status=SimpleNamespace(kind=SimpleNamespace(is_of_framework=not real_ranks)),
             kept=SimpleNamespace(modules=[model]),
-            ranks=SimpleNamespace(size=real_ranks, sharded=SimpleNamespace(size=0)),
-            workers=SimpleNamespace(is_first=not rank),
+            ranks=SimpleNamespace(size=real_ranks, sharded=SimpleNamespace(size=0), are_own=are_own, steering=steering),
         )
         workers.append(BatchCollectives(loop))
         workers[-1].round_size = len(values)
@@ -31,19 +29,24 @@ def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_bac
         reports = [worker.report() for worker in workers]
         for worker in workers:
             worker.review(reports)
-    return warnings
+    return steering.finding
 
 
 def test_a_frameworks_loop_falls_back(monkeypatch):
     with pytest.raises(NotElastic, match=r"Sequential\.1\.place.*holds each worker's rank"):
-        warnings_of(monkeypatch)
+        finding_of(monkeypatch)
 
 
 @pytest.mark.parametrize("case", [{"may_fall_back": False}, {"real_ranks": 2}])
-def test_a_run_that_has_trained_or_waits_for_its_ranks_is_warned_once(case, monkeypatch):
-    assert len(warnings_of(monkeypatch, **case)) == 1
+def test_a_run_that_has_trained_or_waits_for_its_ranks_cannot_shrink(case, monkeypatch):
+    assert "holds each worker's rank" in finding_of(monkeypatch, **case)
+
+
+def test_a_run_whose_workers_compute_other_ranks_batches_is_refused(monkeypatch):
+    with pytest.raises(NotElastic, match="holds each worker's rank"):
+        finding_of(monkeypatch, may_fall_back=False, are_own=False)
 
 
 @pytest.mark.parametrize("case", [{"values": (1, 1)}, {"values": (False, True)}, {"values": (0,)}, {"call": "reduce"}])
 def test_other_numbers_and_other_collectives_pass(case, monkeypatch):
-    assert not warnings_of(monkeypatch, **case)
+    assert not finding_of(monkeypatch, **case)
