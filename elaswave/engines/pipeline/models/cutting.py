@@ -2,12 +2,15 @@
 
 Each layer is a copy of the whole model in which all other layers are replaced by modules that pass activations on. So
 what the model does around its blocks (masks, rotary positions, scaled logits, the routers' loss) remains its own code.
+
+The copy's list of blocks ends at the first place to which the model gives the same arguments as to the layer's block.
+In most models that is the first or second one, so a layer costs the same at any depth.
 """
 
 import contextlib
 import copy
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -15,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_flatten, tree_leaves
 from torch.utils.checkpoint import checkpoint
 from torch.utils.hooks import RemovableHandle
 
@@ -55,6 +58,7 @@ class PartNames:
     blocks: tuple[str, ...]  # in order; empty where the trunk is one layer
     after_blocks: tuple[str, ...]  # norms between the last block and the head
     head: str
+    places: Mapping[str, int] = field(default_factory=dict)  # of each block in its layer's list; empty: the whole list
 
     @property
     def layers(self) -> tuple[str, ...]:
@@ -63,6 +67,12 @@ class PartNames:
     def modules_of(self, layer: str) -> tuple[str, ...]:
         """Return the names of the submodules that hold a layer's weights."""
         return (self.token, *self.before_blocks) if layer == self.trunk and self.blocks else (layer,)
+
+    def listed_blocks(self, layer: str) -> tuple[str, ...]:
+        """Return the blocks that a layer's copy of the model lists; all but the layer itself are placeholders."""
+        if not self.places:
+            return self.blocks
+        return (*self.blocks[: self.places[layer]], layer) if layer in self.places else self.blocks[:1]
 
 
 def find_cuts(model: Any, setting: str) -> list[PartNames]:
@@ -76,7 +86,7 @@ def find_cuts(model: Any, setting: str) -> list[PartNames]:
         with contextlib.suppress(*MODEL_ERRORS, InseparableBlocks):
             parts = name_parts(model)
             check(model, parts)
-            cuts.append(parts)
+            cuts.append(_with_places(model, parts))
     if not cuts:
         why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
         raise ConfigError(setting, type(model).__name__, why)
@@ -127,7 +137,8 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
     elif name != parts.trunk:
         replacements[parts.token] = PassThrough()
         replacements |= {other: ZeroEmbedding() for other in parts.before_blocks}
-    for other in (*parts.dropouts, *parts.blocks, *parts.after_blocks, parts.head):
+    listed = parts.listed_blocks(name)
+    for other in (*parts.dropouts, *listed, *parts.after_blocks, parts.head):
         if other != name and not (other in parts.dropouts and name == parts.trunk):
             replacements[other] = PassThrough()
     for path, replacement in replacements.items():
@@ -136,10 +147,21 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
     # `enable_input_require_grads` keeps the handles of its hooks, which can't be copied without their module.
     attributes = tree_leaves([vars(model), vars(model.base_model)])
     memo |= {id(value): None for value in attributes if isinstance(value, RemovableHandle)}
+    memo |= {id(options): options for options in _options_by_block(model, parts)}
+    blocks: dict[str, nn.Module] = {}
+    if listed:
+        memo[id(model.get_submodule(listed[0].rpartition(".")[0])._modules)] = blocks
     with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
         shell = copy.deepcopy(model, memo)
+        blocks |= {path.rpartition(".")[2]: copy.deepcopy(model.get_submodule(path), memo) for path in listed}
     _avoid_reentrant_checkpoints(shell)
     return shell
+
+
+def _options_by_block(model: Any, parts: PartNames) -> list[Sequence[Any]]:
+    """Return the lists in a model's config that have an entry for each block, such as its kind of attention."""
+    options = vars(model.config.get_text_config()).values()
+    return [value for value in options if isinstance(value, list | tuple) and len(value) == len(parts.blocks)]
 
 
 def _avoid_reentrant_checkpoints(model: nn.Module) -> None:
@@ -302,6 +324,46 @@ def _check_nothing_between_layers(model: Any, parts: PartNames) -> None:
     with torch.random.fork_rng(devices=[]):
         if not torch.equal(trunk(inputs_embeds=x, use_cache=False).last_hidden_state, x):
             raise InseparableBlocks
+
+
+def _with_places(model: Any, parts: PartNames) -> PartNames:
+    """Give each block the first place that the model treats like its own, if the model runs with fewer blocks."""
+    if parts.blocks:
+        with contextlib.suppress(*MODEL_ERRORS):
+            firsts: dict[object, int] = {}
+            treatments = enumerate(_treatments_of_blocks(model, parts))
+            places = [firsts.setdefault(treatment, place) for place, treatment in treatments]
+            shortened = replace(parts, places=dict(zip(parts.blocks, places, strict=True)))
+            for name in (parts.blocks[-1], ""):
+                trunk = shell_of(model, shortened, name, {parts.blocks[-1]: PassThrough()}).base_model
+                with torch.random.fork_rng(devices=[]):
+                    trunk(inputs_embeds=_test_activations(model), use_cache=False)
+            return shortened
+    return parts
+
+
+def _treatments_of_blocks(model: Any, parts: PartNames) -> list[object]:
+    """Return a key for each call of a block, which is equal where nothing but the block itself differs.
+
+    Such calls get the very same objects as arguments, and have the same options in the config.
+    """
+    shell = shell_of(model, parts, "")
+    calls = []
+
+    def note(block: nn.Module, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        calls.append(tree_flatten((arguments[1:], named)))
+
+    for name in parts.blocks:
+        shell.get_submodule(name).register_forward_pre_hook(note, with_kwargs=True)
+    x = _test_activations(model)
+    padded = torch.tensor([[0, 1, 1]])  # without padding, masks of different kinds may all be None
+    with torch.random.fork_rng(devices=[]):
+        shell.base_model(inputs_embeds=x, attention_mask=padded, use_cache=False)
+    options = _options_by_block(model, parts)
+    return [
+        (tuple(map(id, leaves)), str(structure), repr([entries[place] for entries in options]))
+        for place, (leaves, structure) in enumerate(calls)
+    ]
 
 
 def _check_head(model: Any, parts: PartNames) -> None:
