@@ -470,7 +470,6 @@ The rows of the table for SCRIPT:
   time of a step: the median. The first steps have extra checks and may not use
       NCCL yet, so later steps can be faster
   the same with fast numerics: that time with the script's own kernels
-  deterministic attention: on GPUs, its cost, from 2 % of a step on
   peak memory: what torch has allocated on the fullest GPU; without GPUs, the
       resident memory of the largest worker
   time to recover: from the kill to the next committed step, and whether a

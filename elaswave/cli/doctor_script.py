@@ -56,7 +56,6 @@ from elaswave.cli.trial_command import trial_of_command
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
 from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import (
-    attention_rows,
     checkpoint_row,
     conclusion,
     cost_rows,
@@ -248,7 +247,6 @@ def _training_rows(
                 stock_again = second_run.training
         yield from compared_rows(Trainings(stock=stock, ours=elastic, stock_again=stock_again, ours_again=fast))
     yield from cost_rows(stock, elastic, fast)
-    yield from attention_rows(runs["elaswave"].output)
 
 
 def lines_to_report(run: TrialRun) -> list[str]:

@@ -14,7 +14,6 @@ from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.restart_coordinator import AGAIN
 from elaswave.reports.comparison import compare
 from elaswave.reports.mttr import recoveries
-from elaswave.state.numerics.attention_overhead import SUBJECT
 
 KILLED_STEP = 4
 FALLBACK_SIGNS = (AGAIN, "not elastic", " processes: ")  # in the lines with which a job says why it isn't elastic
@@ -72,12 +71,6 @@ def _cost_row(what: str, stock: float | None, ours: float, text_of: Callable[[An
     if stock is None:
         return Row(what, "-", text_of(ours))
     return Row(what, text_of(stock), text_of(ours), f"{ours / stock:.2f} x")
-
-
-def attention_rows(output: str) -> Iterator[Row]:
-    """Yield a row with the overhead of deterministic attention, if the job has printed it in `output`."""
-    if match := re.search(rf"elaswave: {SUBJECT} (.*)", output):
-        yield Row(SUBJECT, "", "", match[1])
 
 
 def step_to_kill(committed: Sequence[int]) -> int:

@@ -42,7 +42,3 @@ def test_a_pipeline_gives_nccl_larger_blocks_than_the_host(tmp_path):
 
 def test_exchanged_gradients_are_freed_however_far_the_host_is_ahead(alone):
     assert numbers(alone, "ours", "plain") == [0, 4 << 20]
-
-
-def test_flex_attention_is_timed_where_the_script_wants_it_autotuned(alone):
-    assert numbers(alone, "flex-ms") == [2]

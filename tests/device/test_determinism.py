@@ -1,4 +1,4 @@
-"""Determinism is cheap, or its price is told; an unedited script may use operations that have none."""
+"""A run takes the fastest deterministic attention; an unedited script may use operations that aren't deterministic."""
 
 from pathlib import Path
 
@@ -11,7 +11,6 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.clock import SYSTEM
 from elaswave.core.joining import SoloClient
 from elaswave.engines.pipeline.build import optimizer_maker
 from elaswave.engines.pipeline.data.dataset import build_dataset
@@ -19,7 +18,6 @@ from elaswave.engines.pipeline.models.build import build_model
 from elaswave.job import loop_of
 from elaswave.launch.worker.status import this_worker
 from elaswave.state.numerics import threads
-from elaswave.state.numerics.attention_overhead import CallCounter, describe_overhead
 from elaswave.state.numerics.exemptions import exemptions
 
 DEVICE = torch.device("pretend", 0)
@@ -178,73 +176,6 @@ def test_workers_join_with_the_release_of_the_fast_kernel(kernels, monkeypatch):
     train(steps=1)
     train("--training.numerics=fast", steps=1)
     assert [given["versions"].get("flash_attn_3") for given in offered] == ["3.0.0", None]
-
-
-@pytest.mark.parametrize(
-    ("release", "numerics", "is_told"), [(None, "exact", True), ("3.0.0", "exact", False), (None, "fast", False)]
-)
-def test_a_slower_kernel_is_told_once_and_changes_no_bit(release, numerics, is_told, kernels, monkeypatch, capfd):
-    def update(job, saved):
-        kernels.now_s += 4
-
-    kernels.release = release
-    with monkeypatch.context() as patch:
-        patch.setattr(type(SYSTEM), "monotonic", lambda self: kernels.now_s)
-        weights = train(f"--training.numerics={numerics}", steps=16, after_step=update)
-    lines = [line for line in capfd.readouterr().err.splitlines() if "deterministic attention" in line]
-    assert len(lines) == is_told
-    for line in lines:  # four passes of 3 s in place of 1 s, and the update
-        assert "by 50% of a step (8000 of 16000 ms). --training.numerics=fast" in line
-        assert "install flash_attn_3" in line
-    monkeypatch.setattr("elaswave.script.loop.gradients.kernels.COUNTED_STEP", 99)
-    assert torch.equal(weights, train(f"--training.numerics={numerics}", steps=16))
-
-
-def test_the_overhead_of_the_package_flash_attn_is_that_of_its_argument(kernels, monkeypatch):
-    def backward(query, starts, deterministic):
-        kernels.now_s += len(query) * (3 if deterministic else 2)
-        assert starts.tolist() == [0, 1]
-        return query.clone()
-
-    monkeypatch.delenv(threads.FLASH_ATTN_VARIABLE, raising=False)
-    monkeypatch.setattr(type(SYSTEM), "monotonic", lambda self: kernels.now_s)
-    threads.pin_threads(1)
-    with torch.library._scoped_library("flash_attn", "DEF") as library:
-        library.define("backward(Tensor query, Tensor starts, bool deterministic) -> Tensor")
-        library.impl("backward", backward, "PrivateUse1")
-        counter = CallCounter(DEVICE)
-        for length in (1, 2, 3, 4, 4):
-            torch.ops.flash_attn.backward(torch.ones(length, device=DEVICE), torch.arange(2).to(DEVICE), True)
-        counter.stop()
-        assert counter.overhead() == pytest.approx((14, 0, 0))
-
-
-def test_masked_attention_is_timed_with_its_mask_and_no_package_is_advised(kernels, monkeypatch):
-    def forward(query, *_, **__):
-        return query.clone(), *(query.new_zeros(1) for _ in range(3))
-
-    def backward(gradient, query, key, value, mask, *_, **__):
-        kernels.now_s += 5 if mask is not None and torch.are_deterministic_algorithms_enabled() else 1
-        return gradient.clone(), gradient.clone(), gradient.clone(), None
-
-    def efficient(query, key, value, attn_mask, **_):
-        return torch.ops.aten._scaled_dot_product_efficient_attention(query, key, value, attn_mask, True)[0]
-
-    monkeypatch.setattr(type(SYSTEM), "monotonic", lambda self: kernels.now_s)
-    monkeypatch.setattr(functional, "scaled_dot_product_attention", efficient)
-    kernels.library.impl("_scaled_dot_product_efficient_attention", forward, "PrivateUse1")
-    kernels.library.impl("_scaled_dot_product_efficient_attention_backward", backward, "PrivateUse1")
-    threads.pin_threads(1)
-    x = torch.ones(1, 2, 4, 8, device=DEVICE, requires_grad=True)
-    padding = torch.zeros(1, 1, 4, 4, device=DEVICE).expand(1, 2, 4, 4)
-    counter = CallCounter(DEVICE)
-    for mask in (padding, None, padding):
-        efficient(x, x, x, mask).sum().backward()
-    counter.stop()
-    line = describe_overhead(counter.overhead(), 16, "flash_attn_3")
-    assert "by 50% of a step" in line
-    assert "padded or packed batches, lose 8000 ms" in line
-    assert "install" not in line
 
 
 def test_fast_numerics_leave_the_attention_to_the_script(kernels):

@@ -1,6 +1,6 @@
 """Gives the pretended accelerator torch's flash attention, and FlashAttention 3 and 4 to activate, as a Hopper GPU has.
 
-Each kernel rounds in its own way, and notes its calls. They take their time from `Kernels.now_s`.
+Each kernel rounds in its own way, and notes its calls.
 """
 
 import os
@@ -24,13 +24,11 @@ class Kernels:
     fault: of FA3 and FA4: `noisy`, `wrong`, `refuses` or `unloadable`.
     """
 
-    SECONDS = {"cuDNN": 1.0, "FA2": 3.0, "FA3": 1.0, "FA4": 1.0}  # noqa: RUF012
     ROUNDING = {"cuDNN": 1.0, "FA2": 1 + 2**-20, "FA3": 1 - 2**-20, "FA4": 1 - 2**-18}  # noqa: RUF012
 
     def __init__(self, monkeypatch):
         self.calls = []
         self.fault = ""
-        self.now_s = 0.0
         self.release = "3.0.0"
         self.packages = ["flash_attn_3"]
         self.library = self._library("FA2")
@@ -45,14 +43,10 @@ class Kernels:
         """As torch on such a GPU, it prefers cuDNN unless it must be deterministic."""
         if torch.are_deterministic_algorithms_enabled():
             return getattr(torch.ops.aten, FORWARD)(query, key, value, dropout_p, is_causal, scale=scale)[0]
-        self._note("cuDNN")
+        self.calls.append("cuDNN")
         output = query + key + value
-        output.register_hook(lambda _: self._note("cuDNN"))
+        output.register_hook(lambda _: self.calls.append("cuDNN"))
         return output
-
-    def _note(self, name):
-        self.calls.append(name)
-        self.now_s += self.SECONDS[name]
 
     def _register(self, name):
         if self.fault == "unloadable":
@@ -67,7 +61,7 @@ class Kernels:
             fault = self.fault if name != "FA2" else ""
             if name != "FA2" and (dropout_p or fault == "refuses"):
                 raise RuntimeError("FA3 SDPA forward unsupported")
-            self._note(name)
+            self.calls.append(name)
             noise = int.from_bytes(os.urandom(2)) / 2**24 if fault == "noisy" else 0
             return self.ROUNDING[name] + noise + (fault == "wrong")
 

@@ -7,7 +7,6 @@ from torch.nn.attention.flex_attention import flex_attention
 from torchtitan.models.common.attention import FlexAttention
 
 from elaswave.base.patches import Patch
-from elaswave.state.numerics.flex_timer import FlexTimer
 
 TORCHTITAN_FLEX_TILES = Patch(
     name="torchtitan-flex-tiles",
@@ -31,5 +30,4 @@ def use_default_tiles(config: Any) -> list[str]:
     options: Any = FlexAttention.inductor_configs | dict.fromkeys(TUNERS, False)
     FlexAttention.inductor_configs = options
     FlexAttention._compiled_flex_attn = torch.compile(flex_attention, options=options)
-    FlexTimer.is_tuning_declined = True
     return ["flex attention is not autotuned"]

@@ -10,8 +10,6 @@ its type, head size, grouping and causality. The kernel must agree with torch's,
 Otherwise, and for calls with dropout or a mask, torch's own kernel computes. A resumed run keeps the kernel with which
 it began; if that is gone, the job logs that the last digits will differ. An implementation that the script activates
 itself stays.
-
-If determinism costs 2 % of a step or more, a loop and `elaswave doctor` log that share.
 """
 
 import math
@@ -73,11 +71,6 @@ def _all_installed_for(device: torch.device) -> list[str]:
 def installed_for(device: torch.device) -> str:
     """Return the implementation that a new run takes; empty if torch, the GPU or the environment has none."""
     return next(iter(_all_installed_for(device)), "")
-
-
-def missing_package(device: torch.device) -> str:
-    """Name the packages that would give this device an implementation; empty if it has one, or there is none."""
-    return "" if installed_for(device) else " or ".join(PACKAGES[name] for name in _implementations_for(device))
 
 
 def releases_for(device: torch.device) -> dict[str, str]:

@@ -16,8 +16,8 @@ KERNEL_OVERRIDES = Patch(
         "torch._ops:OpOverload._schema",
     ),
     reason=(
-        "`torch.library` puts a function in front of some kernels: of attention, to take a faster deterministic one "
-        "and to count its calls in one step; and, in an unedited script, of operations without a deterministic kernel."
+        "`torch.library` puts a function in front of some kernels: of attention, to take a faster deterministic one; "
+        "and, in an unedited script, of operations without a deterministic kernel."
     ),
     tested="torch",
     switch="`training.numerics=fast`.",

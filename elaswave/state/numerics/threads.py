@@ -104,11 +104,6 @@ def is_strictness_ours() -> bool:
     return _script_choices is not None and _script_choices.mode < STRICT
 
 
-def asks_flash_attn() -> bool:
-    """Return whether flash-attn is deterministic at the request of elaswave, and not of the user."""
-    return _script_choices is not None and _script_choices.variables[FLASH_ATTN_VARIABLE] is None
-
-
 @contextmanager
 def any_kernels() -> Iterator[None]:
     """Allow nondeterministic kernels in this context, in all threads of this process."""

@@ -22,7 +22,6 @@ from elaswave.communicator import device_group
 from elaswave.communicator.torch_group import TorchGroup
 from elaswave.engines.sharded.gradients.sharded_sums import _all_to_all_gradients
 from elaswave.engines.sharded.snapshots.host_buffers import NAME
-from elaswave.state.numerics.attention_overhead import CallCounter
 
 
 def log_spanned_pieces(targets, sources):
@@ -85,24 +84,4 @@ def overlap():
         log(name, statistics["active_bytes.large_pool.current"])
 
 
-def flex():
-    """The stand-in's events are always a millisecond apart."""
-    from torch._inductor.runtime.triton_heuristics import CachingAutotuner
-
-    launched = []
-    plain_run = CachingAutotuner.run = lambda kernel, stream: launched.append(kernel)
-    templates = Path(torch._inductor.__file__).parent / "kernel"
-    counter = CallCounter(torch.device("cuda", 0))
-    for name in ("flex_attention", "flex_backwards", "triton_mm"):
-        for max_autotune in (False, True):
-            kernel = object.__new__(CachingAutotuner)
-            kernel.fn = SimpleNamespace(src=next(templates.rglob(f"{name}.py.jinja")).read_text())
-            kernel.inductor_meta = {"max_autotune": max_autotune}
-            kernel.run(stream=0)
-    counter.stop()
-    assert (CachingAutotuner.run, len(launched)) == (plain_run, 6)
-    log("flex-ms", round(1e3 * counter.overhead().flex_s))
-
-
-for part in {"pieces": [pieces], "blocks": [blocks], "alone": [overlap, flex]}[sys.argv[1]]:
-    part()
+{"pieces": pieces, "blocks": blocks, "alone": overlap}[sys.argv[1]]()

@@ -88,7 +88,6 @@ NOT_RELIED_ON = {
     "integrations/trainer/steps.py": "_flos _tokens _items _training",
     "integrations/trl/metrics.py": "_terminated_length",
     "reports/sinks.py": "_s",
-    "state/numerics/attention_overhead.py": "_backward",
     "reports/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise

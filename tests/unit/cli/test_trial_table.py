@@ -7,18 +7,10 @@ import pytest
 
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
 from elaswave.cli.trial_runs import lacks_updates
-from elaswave.cli.trial_table import (
-    attention_rows,
-    conclusion,
-    describe_failure,
-    step_to_kill,
-    uncompared_rows,
-    world_size_row,
-)
+from elaswave.cli.trial_table import conclusion, describe_failure, step_to_kill, uncompared_rows, world_size_row
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.integrations.trial.observers import Observation, Subject
 from elaswave.integrations.trial.probe import Measurement
-from elaswave.state.numerics.attention_overhead import Overhead, describe_overhead
 
 
 def series(*values):
@@ -237,15 +229,6 @@ def test_a_failed_run_shows_its_first_error(prefix):
     output = "".join(f"{prefix}{line}\n" for line in lines) + f"{lines[0]}\nChildFailedError: \n"
     assert describe_failure("has ended", output) == "it has ended: KeyError: 'x'"
     assert describe_failure("has ended", "loading\nno data\n") == "it has ended: no data"
-
-
-def test_the_price_of_masked_and_of_flex_attention_has_a_row():
-    line = describe_overhead(Overhead(masked_s=0.3, flex_s=0.2), 1.0, "")
-    (row,) = attention_rows(f"loss 1\nelaswave: {line}\nloss 2")
-    assert "lose 300 ms" in row.remark
-    assert "flex attention takes 20% of a step" in row.remark
-    assert not row.is_problem
-    assert not [*attention_rows(f"elaswave: {describe_overhead(Overhead(masked_s=0.01, flex_s=0.01), 1.0, '')}")]
 
 
 def test_without_a_run_under_torchrun_the_last_values_are_shown():

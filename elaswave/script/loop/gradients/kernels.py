@@ -1,10 +1,8 @@
-"""The deterministic kernels of a loop: which attention its run has, what that costs, and operations without one."""
+"""The deterministic kernels of a loop: which attention its run has, and operations without one."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
-from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.member import Member
 from elaswave.launch.worker.status import this_worker
@@ -12,13 +10,10 @@ from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.gradients.saved_scales import take_attention
 from elaswave.script.loop.membership.workers import ActiveWorkers
 from elaswave.script.loop.status import LoopStatus
-from elaswave.state.numerics import attention, overrides
-from elaswave.state.numerics.attention_overhead import CallCounter, describe_overhead
+from elaswave.state.numerics import attention
 from elaswave.state.numerics.exemptions import exemptions
-from elaswave.state.numerics.threads import is_strictness_ours
 
 ATTENTION = "attention"  # key in the states and positions of a run that has another one than torch's own
-COUNTED_STEP = 6  # of this process: the compiler is done by then, and step 4 has computed a batch twice
 EXEMPTED = (
     "{name} has no deterministic kernel, and runs as under torchrun. The job stays elastic, but its results are not "
     "bitwise reproducible: a failure, or another run, may change the last digits"
@@ -26,7 +21,7 @@ EXEMPTED = (
 
 
 class Kernels:
-    """Chooses a run's deterministic attention, and warns of its cost and of operations that aren't deterministic.
+    """Chooses a run's deterministic attention, and warns of operations that aren't deterministic.
 
     Attributes:
         attention: the run's implementation of attention, such as FA3; empty for torch's or the script's own.
@@ -48,9 +43,6 @@ class Kernels:
         self._on_noise = on_noise
         self.attention = ""
         self._loaded_attention = ""
-        self._num_steps = 0
-        self._counter: CallCounter | None = None
-        self._counted_since = 0.0, 0  # the time and the membership epoch at which counting began
         self._exempted = ""  # the first operation without a deterministic kernel that this worker has run
         self._has_told_of_exempted = False
         exemptions.on_use = self._note_exempted
@@ -65,8 +57,7 @@ class Kernels:
             exemptions.install()
 
     def close(self) -> None:
-        """Switch deterministic attention off, and stop watching for attention calls and nondeterministic operations."""
-        self._stop_counting()
+        """Switch deterministic attention off, and stop watching for nondeterministic operations."""
         attention.deactivate()
         self.attention = ""
         exemptions.on_use = None
@@ -100,49 +91,7 @@ class Kernels:
 
     def _activate(self, stored: str | None, *, warns: bool) -> None:
         if self._member.is_exact:
-            self._stop_counting()
             self.attention = attention.choose(self._member.device, stored, warns=warns)
-
-    # -- its overhead ----------------------------------------------------------------------------------------------
-
-    def begin_step(self) -> None:
-        """Measure the overhead of deterministic kernels once, on the main worker.
-
-        It counts the kernel calls of one step, and times them before the next.
-        """
-        if self._num_steps > COUNTED_STEP or self._status.is_catching_up:
-            return
-        self._num_steps += 1
-        member = self._member
-        now_s = member.recorder.clock.monotonic()
-        if self._num_steps == COUNTED_STEP and self._reports_overhead():
-            self._counter = CallCounter(member.device, member.recorder.clock)
-            self._counted_since = now_s, member.entered_epoch
-        elif (counter := self._stop_counting()) is not None:
-            began_s, epoch = self._counted_since
-            if epoch == member.entered_epoch:
-                self._warn_of_overhead(counter, now_s - began_s)
-            else:  # a recovery has stretched the step
-                self._num_steps = COUNTED_STEP - 1
-
-    def _reports_overhead(self) -> bool:
-        """Return whether this worker measures and reports how much time the deterministic kernels cost."""
-        is_strict = overrides.ARE_POSSIBLE and is_strictness_ours()
-        return is_strict and self._status.is_main and not this_worker.has_joined_late and self._member.device != CPU
-
-    def _stop_counting(self) -> CallCounter | None:
-        """Stop counting the calls of attention kernels, and return the counter if one was running."""
-        counter = self._counter
-        self._counter = None
-        if counter is not None:
-            counter.stop()
-        return counter
-
-    def _warn_of_overhead(self, counter: CallCounter, step_s: float) -> None:
-        """Warn of the time that deterministic kernels add to a step of `step_s` seconds, if that is worth telling."""
-        with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
-            if line := describe_overhead(counter.overhead(), step_s, attention.missing_package(self._member.device)):
-                worker_log.warning(line)
 
     # -- operations without a deterministic kernel -------------------------------------------------------------------
 
