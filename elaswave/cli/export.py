@@ -8,6 +8,7 @@ from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import find_run
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.damage import refuse_damaged
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, read_manifest
 
 
@@ -43,6 +44,7 @@ def _export(arguments: argparse.Namespace) -> int:
     target = Path(arguments.file)
     is_name = "/" not in source and not Path(source).exists()
     folder = folders.resolve(str(find_run(source)) if is_name else source)
+    refuse_damaged(folder)
     from elaswave.state.checkpoint import export, kept_file  # import torch only after checking the arguments
 
     is_loop = (folder / folders.KEPT_FILE).exists()

@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 import transformers
 from transformers.integrations import TensorBoardCallback
 from transformers.trainer import SCHEDULER_NAME
@@ -61,6 +60,7 @@ from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.steps.step import Step
+from elaswave.state.checkpoint.verified_reads import load_file
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
@@ -541,7 +541,7 @@ class Elastic(_AnyTrainer):
                 load_unsharded(shards, self.model, [self.optimizer.optimizer], other_modules(self))
             else:
                 files.load_shards(shards)
-            self.lr_scheduler.load_state_dict(torch.load(shards.with_name(SCHEDULER_NAME), weights_only=True))
+            self.lr_scheduler.load_state_dict(load_file(shards.with_name(SCHEDULER_NAME)))
             return
         with without_fsdp(self):
             super()._load_optimizer_and_scheduler(checkpoint)

@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import AUTO, CPU
 from elaswave.base.patches import Patch
+from elaswave.base.unpickling import restrict_peers
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.core.member_core import WORLD
@@ -209,6 +210,7 @@ def connect(communicator: Communicator, rank: int, size: int, device: torch.devi
     disconnect()
     deepspeed = import_deepspeed()
     _communicator = communicator
+    restrict_peers()
     if BACKEND not in dist.Backend.backend_list:
         dist.Backend.register_backend(
             BACKEND, _make_process_group, extended_api=True, devices=[*{CPU.type, device.type}]

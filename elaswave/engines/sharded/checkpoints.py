@@ -53,19 +53,27 @@ def _byte_spans(sizes: Sequence[int]) -> list[Span]:
 
 
 def read_flat_shard(
-    folder: Path, layout: Layout, index: int, table: PieceTable | None = None, stored_sizes: Sequence[int] = ()
+    folder: Path,
+    layout: Layout,
+    index: int,
+    table: PieceTable | None = None,
+    stored_sizes: Sequence[int] = (),
+    *,
+    verifies: bool = False,
 ) -> torch.Tensor:
     """Read the flat shard number `index` of a layout from a checkpoint of any number of workers.
 
     Args:
         table: the places of the checkpoint's pieces, if they have been read already.
         stored_sizes: the checkpoint's `unit_sizes`, if they differ from the layout's.
+        verifies: see `read_into`.
     """
     flat_shard = torch.empty(layout.size(index), dtype=torch.uint8)
     read_into(
         folder,
         [*pieces(_byte_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: flat_shard})],
         table,
+        verifies=verifies,
     )
     return flat_shard
 

@@ -21,7 +21,9 @@ from elaswave.engines.sharded.snapshots.resharding import layout
 from elaswave.engines.sharded.snapshots.split_state import split_state, with_shard
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import kept_file
-from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.archives import check_file, reading
+from elaswave.state.checkpoint.damage import refuse_damaged
+from elaswave.state.checkpoint.folders import KEPT_FILE, Outcome
 from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.tensors import write
 from elaswave.state.placeholders import tensor_infos_in
@@ -132,10 +134,12 @@ def load_shards(
     Call the result when the loop has begun: it checks that the frozen weights are those of the checkpoint's training.
     """
     units = units_of([model])
+    with reading(folder / KEPT_FILE):
+        check_file(folder / KEPT_FILE)
     stored = kept_file.read(folder, fills_marks=False)
     grid = grid_of(units)
     tensor_infos = tensor_infos_in(stored)
-    shard = read_flat_shard(folder, layout(tensor_infos, grid), grid.shard_id_of(dist.get_rank()))
+    shard = read_flat_shard(folder, layout(tensor_infos, grid), grid.shard_id_of(dist.get_rank()), verifies=True)
     state = with_shard(stored, tensor_infos, shard, units, grid, dist.get_rank())
     with showing_masters([model, *other_models.values()], are_written=True):
         frozen = _load(folder, state, model, optimizers, other_models)
@@ -152,6 +156,7 @@ def load_unsharded(
     folder: Path, model: nn.Module, optimizers: Sequence[Optimizer], other_models: Mapping[str, nn.Module] = NO_MODELS
 ) -> None:
     """Load what `save_shards` wrote into a model that isn't sharded."""
+    refuse_damaged(folder)
     _check_frozen(folder, _load(folder, kept_file.read(folder), model, optimizers, other_models), full_digest)
 
 

@@ -60,6 +60,7 @@ from elaswave.integrations.sharding.zero_functions import serve_deepspeed
 from elaswave.integrations.sharding.zero_plugin import fill_auto, fill_sizes, read_again, read_plugin
 from elaswave.job import Job, loop_of
 from elaswave.script.loop.main_worker.main_tasks import JointTask, main_tasks
+from elaswave.state.checkpoint.verified_reads import load_file
 
 WRAPPINGS = {
     None: Wrapping.ROOT_ONLY,
@@ -310,7 +311,7 @@ class ShardedModels:
                     load_by_shard(folder / name, model, owners)
             elif (path := folder / _unsharded_file_name(name)).is_file():
                 (owner,) = owners.values()
-                owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
+                owner.load_state_dict(load_file(path))
             else:
                 reason = (
                     f"has neither {name}/ nor {path.name}: DeepSpeed's own checkpoints, and unsharded ones, aren't read"

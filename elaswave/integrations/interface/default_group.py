@@ -26,9 +26,9 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from elaswave.base.patches import Patch
+from elaswave.base.unpickling import RestrictedUnpickler
 from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface.peer_objects import PeerUnpickler
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
 from elaswave.integrations.interface.role import Role
@@ -117,7 +117,7 @@ class DefaultGroup:
         c10d.is_initialized = is_initialized  # torch's collectives work wherever there is a group
         c10d._World.default_pg = self._stored.getter(lambda _: self._choose())
         unpickler = c10d._unpickler
-        c10d._unpickler = lambda file: (PeerUnpickler if self._has_framework() else unpickler)(file)  # type: ignore[assignment]
+        c10d._unpickler = lambda file: (RestrictedUnpickler if self._has_framework() else unpickler)(file)  # type: ignore[assignment]
 
     def hide_until_named(self, condition: Callable[[], object]) -> None:
         """Let `is_initialized` return false while `condition` holds, until a framework calls `name_backend`."""

@@ -28,6 +28,7 @@ from elaswave.integrations.sharding.pretrained import spilling_conversions
 from elaswave.integrations.sharding.to_main import gather_to_main
 from elaswave.job import Job, loop_of
 from elaswave.state.checkpoint import storage
+from elaswave.state.checkpoint.verified_reads import load_distributed
 from elaswave.state.mapped_tensors import spill
 
 Owners = Mapping[str, nn.Module | Optimizer]  # models and optimizers, by the key of their state in a checkpoint
@@ -132,7 +133,7 @@ def save_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
 def load_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
     """Load this worker's shards from a distributed checkpoint, which any number of workers may have written."""
     states = _states_of(model, owners)
-    dcp.load(states, checkpoint_id=folder, no_dist=True)
+    load_distributed(states, folder, no_dist=True)
     for key, owner in owners.items():
         if isinstance(owner, nn.Module):
             set_model_state_dict(owner, states[key])

@@ -22,6 +22,7 @@ from elaswave.integrations.torchtitan.data import SIZE_KEY, RankStream
 from elaswave.job import Job
 from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.verified_reads import load_distributed
 
 POSITION = "elaswave"  # key of `Job.position`, as JSON
 EXPERTS = "expert_parallel_degree"  # a key beside those of the position, which older checkpoints lack
@@ -77,12 +78,16 @@ class Checkpoints:
         """
         if self._manager.states.keys() & state.keys():
             outline: dict[str, Any] = {DATALOADER: {SIZE_KEY: 0}, POSITION: "null"}
-            dcp.load(outline, checkpoint_id=checkpoint_id, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
+            load_distributed(outline, checkpoint_id, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
             self._position = json.loads(outline[POSITION])
             if DATALOADER in state:
                 self._stream.num_loaders = outline[DATALOADER][SIZE_KEY] or self._stream.num_loaders
                 self._loaders.update(self._stream.template())
-        load(state, checkpoint_id=checkpoint_id, **how)
+        if how["from_hf"]:  # safetensors
+            load(state, checkpoint_id=checkpoint_id, **how)
+            return
+        load_distributed(state, checkpoint_id)
+        self._manager.states[MODEL].load_state_dict(state)
 
     def save(self, step: int, *, is_last: bool = False) -> None:
         """Save a step with the job's position, if torchtitan's settings ask for it. All workers call this."""

@@ -16,7 +16,7 @@ larger state reads again from its last shared state. A validation takes `validat
 """
 
 import base64
-import pickle
+import io
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
+from elaswave.base.unpickling import RestrictedUnpickler
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.streams import REPORT_EVERY, Stream
@@ -248,7 +249,7 @@ class RankStream(Stream, IterableDataset):
         """Continue at a batch with what a checkpoint has put into the `template`, or else with new loaders."""
         for rank, key in enumerate(self.template()):
             data = stored.get(key)
-            text = _encoded(pickle.loads(data)) if data else None  # the user's own checkpoint, in torchtitan's format
+            text = _encoded(RestrictedUnpickler(io.BytesIO(data)).load()) if data else None
             self.bookmarks[str(rank)] = self.batches_before(rank, number), text
 
 

@@ -11,6 +11,7 @@ from transformers.trainer_callback import ExportableState
 from elaswave.integrations.trainer import state_text
 from elaswave.integrations.trainer.metrics import TOKEN_COUNT, metric_lists
 from elaswave.run.run_folder import current_run_folder
+from elaswave.state.checkpoint.verified_reads import load_file
 from elaswave.state.numerics.digests import digest_of_all, flat
 
 PER_WORKER_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
@@ -167,7 +168,7 @@ class Progress:
     def load_other_models(self, checkpoint: str | None) -> None:
         """Load the Trainer's other models, such as a reference model, if the checkpoint contains them."""
         if checkpoint is not None and (path := Path(checkpoint, OTHER_MODELS_FILE)).is_file():
-            states = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+            states = load_file(path)
             for name, module in other_modules(self._trainer).items():
                 if name in states:
                     module.load_state_dict(states[name])

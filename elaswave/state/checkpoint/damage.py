@@ -1,19 +1,16 @@
 """Finds damage before a checkpoint is loaded: files that are missing, cut short, changed since, or of several saves."""
 
-import io
 import json
 import zipfile
-from collections.abc import Iterable
 from pathlib import Path
-from typing import IO
 
 from elaswave.base.grouping import grouped
 from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
+from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, remote
-from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE
-
-CHUNK_BYTES = 1 << 24
+from elaswave.state.checkpoint.archives import check_file, check_pieces
+from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE, RESUME_SETTING
 
 
 def report_damage(folder: Path) -> str:
@@ -23,6 +20,12 @@ def report_damage(folder: Path) -> str:
     if damage:
         log.warning(f"skipping {folder}, which is damaged: {damage}")
     return damage
+
+
+def refuse_damaged(folder: Path) -> None:
+    """Read all of one of elaswave's checkpoints, and raise ConfigError if it is damaged."""
+    if damage := _damage_of(folder):
+        raise ConfigError(RESUME_SETTING, str(folder), f"is damaged: {damage}; name an older checkpoint")
 
 
 def _damage_of(folder: Path) -> str:
@@ -39,10 +42,10 @@ def _damage_of(folder: Path) -> str:
         is_from_training_loop = manifest["config"].get("model", {}).get("name") == LOOP_MODEL_NAME
         file = folders.KEPT_FILE
         if not is_sharded or is_from_training_loop or (folder / file).exists():
-            _check_file(folder / file)
+            check_file(folder / file)
         file = folders.METADATA
         for file, spans in _pieces_by_file(folder).items() if is_sharded else ():
-            _check_pieces(folder / file, spans)
+            check_pieces(folder / file, spans)
     except FileNotFoundError:
         return f"{file} is missing"
     except OSError:
@@ -59,7 +62,7 @@ def _damage_of_deepspeed(folder: Path) -> str:
     """Describe the first corrupt `.pt` file of a DeepSpeed checkpoint; return an empty string if there is none."""
     for file in sorted(folder.rglob("*.pt")):
         try:
-            _check_file(file)
+            check_file(file)
         except (zipfile.BadZipFile, EOFError, ValueError) as error:
             return f"{file.relative_to(folder)} cannot be read ({error})"
     return ""
@@ -67,35 +70,10 @@ def _damage_of_deepspeed(folder: Path) -> str:
 
 def _pieces_by_file(folder: Path) -> dict[str, list[tuple[int, int]]]:
     """Return by file the start and length of the stored pieces; raises ValueError unless they cover each tensor."""
-    from elaswave.state.checkpoint.tensors import reader_of, why_incomplete  # this import takes a second
+    from elaswave.state.checkpoint.tensors import why_incomplete  # these imports take a second
+    from elaswave.state.checkpoint.verified_reads import read_metadata
 
-    metadata = reader_of(folder).read_metadata()
+    metadata = read_metadata(folder)
     if why := why_incomplete(metadata):
         raise ValueError(why)
     return grouped((piece.relative_path, (piece.offset, piece.length)) for piece in metadata.storage_data.values())
-
-
-def _check_file(path: Path) -> None:
-    with path.open("rb") as file:
-        _check_archive(file)
-
-
-def _check_pieces(path: Path, spans: Iterable[tuple[int, int]]) -> None:
-    """Verify the checksums of the `torch.save` archives in a distributed checkpoint's file, each at (start, length)."""
-    with path.open("rb") as file:
-        for start, length in spans:
-            file.seek(start)
-            _check_archive(io.BytesIO(file.read(length)))
-
-
-def _check_archive(file: IO[bytes]) -> None:
-    """Verify the checksums of what `torch.save` has written, and raise if one is wrong.
-
-    That is a zip archive with a checksum for every tensor, which `torch.load` ignores.
-    """
-    with zipfile.ZipFile(file) as archive:
-        for entry in archive.infolist():
-            if entry.CRC:  # a script may have told torch to compute none
-                with archive.open(entry) as content:
-                    while content.read(CHUNK_BYTES):
-                        pass

@@ -10,14 +10,14 @@ Format: https://docs.pytorch.org/docs/stable/distributed.checkpoint.html
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypedDict
 
 import torch
-from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter, _StorageInfo
+from torch.distributed.checkpoint.filesystem import FileSystemWriter, _StorageInfo
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
     Metadata,
@@ -29,11 +29,12 @@ from torch.distributed.checkpoint.storage import WriteResult
 
 from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range
-from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, remote, storage, uploads
+from elaswave.state.checkpoint.archives import check_pieces, reading
 from elaswave.state.checkpoint.folders import METADATA, Outcome, UnseenPart, WrittenPart
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest
 from elaswave.state.checkpoint.partial_reads import open_for_pieces, read_elements
+from elaswave.state.checkpoint.verified_reads import read_metadata
 from elaswave.state.zero.schema import MASTER
 
 Span = tuple[str, int, int]  # name of a parameter, and its (start, stop) in global flat order
@@ -188,17 +189,6 @@ def why_incomplete(metadata: Metadata, spans: Sequence[Span] = ()) -> str:
     return ""
 
 
-def reader_of(folder: Path) -> FileSystemReader:
-    if not folders.is_remote(folder):
-        return FileSystemReader(folder)
-    try:
-        from torch.distributed.checkpoint.fsspec_filesystem import FsspecReader  # pyrefly: ignore [missing-import]
-    except ImportError:  # before torch 2.15
-        from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
-
-    return FsspecReader(str(folder))
-
-
 class PieceTable(TypedDict):
     """The places of a checkpoint's pieces. Unlike torch's metadata, this can be sent to other workers without pickle.
 
@@ -211,25 +201,12 @@ class PieceTable(TypedDict):
     tensors: dict[str, tuple[str, int, torch.Tensor]]
 
 
-@contextmanager
-def _reading(folder: Path) -> Iterator[None]:
-    """Turn any error in this block into a ConfigError that says that the checkpoint can't be read."""
-    try:
-        yield
-    except Exception as error:  # a damaged file can make torch's reader raise anything
-        why = f"cannot be read ({error}); choose another checkpoint"
-        raise ConfigError(RESUME_SETTING, str(folder), why) from error
-
-
 def read_table(folder: Path) -> PieceTable:
-    """Read where the pieces of a checkpoint are; raises ConfigError.
-
-    `.metadata` is unpickled, as torch does: load only checkpoints that you trust.
-    """
+    """Read where the pieces of a checkpoint are; raises ConfigError."""
     files: dict[str, int] = {}
     tensors = {}
-    with _reading(folder):
-        metadata = reader_of(folder).read_metadata()
+    with reading(folder, RESUME_SETTING):
+        metadata = read_metadata(folder)
         for key, entry in metadata.state_dict_metadata.items():
             assert isinstance(entry, TensorStorageMetadata)
             rows = []
@@ -250,12 +227,17 @@ class _Read(NamedTuple):
     target: torch.Tensor
 
 
-def read_into(folder: Path, shard: Sequence[Piece], table: PieceTable | None = None) -> None:
-    """Fill a shard from a checkpoint of any layout; raises ConfigError if something is missing or damaged."""
+def read_into(folder: Path, shard: Sequence[Piece], table: PieceTable | None = None, *, verifies: bool = False) -> None:
+    """Fill a shard from a checkpoint of any layout; raises ConfigError if something is missing or damaged.
+
+    With `verifies`, the checksums of its pieces are verified, for a checkpoint that `damage` has not read.
+    """
     table = table or read_table(folder)
-    with _reading(folder):
+    with reading(folder, RESUME_SETTING):
         reads_by_file = grouped((name, read) for piece in shard for name, read in _reads_for(piece, table))
         for name, reads in reads_by_file.items():
+            if verifies:
+                check_pieces(folder / name, {(read.start, read.length) for read in reads})
             with open_for_pieces(folder / name) as file:
                 for read in reads:
                     read_elements(file, *read)

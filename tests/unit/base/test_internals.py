@@ -92,7 +92,7 @@ NOT_RELIED_ON = {
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
     "integrations/interface/data_parallel.py": "_distributed",
-    "integrations/interface/peer_objects.py": (
+    "base/unpickling.py": (
         "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils"
     ),
     "script/data/own_iteration.py": "_get_iterator",

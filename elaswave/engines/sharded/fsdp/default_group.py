@@ -14,6 +14,7 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
+from elaswave.base.unpickling import restrict_peers
 
 FSDP_RESHARDING = Patch(
     name="fsdp-resharding",
@@ -35,6 +36,7 @@ def make_group(group: dist.ProcessGroup, first_name: int = 0) -> None:
     torch names groups by counting them, here from `first_name` on.
     """
     FSDP_RESHARDING.check()
+    restrict_peers()
     if dist.is_initialized():
         dist.destroy_process_group()
     distributed_c10d._world.pg_names.clear()  # groups of a framework's ranks take other names when they are next used

@@ -1,8 +1,6 @@
-"""Reads what torch pickles between the workers of a sharded model, without calling what the sender has chosen.
+"""Reads pickles of peers and of stored files, without calling what their writer has chosen.
 
-Under the Trainer, Accelerate, Lightning and Fabric, collectives pickle nothing. There, `dcp` and `recv_object_list`
-unpickle only plain values, errors, torch's plans, and classes given to `torch.serialization.add_safe_globals`. The
-Trainer's sharded checkpoints use none of these calls.
+It makes only plain values, errors, torch's records, and classes given to `torch.serialization.add_safe_globals`.
 """
 
 import dataclasses
@@ -14,11 +12,21 @@ from pathlib import PurePosixPath
 from typing import Any
 
 import torch
+from torch.distributed import distributed_c10d
 
+from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 
+PEER_OBJECTS = Patch(
+    name="peer-objects",
+    replaces=("torch.distributed.distributed_c10d:_unpickler",),
+    reason="torch would run any code in the objects that other workers send, as in `all_gather_object` and `dcp.save`.",
+    tested="torch",
+    switch="None; `torch.serialization.add_safe_globals` allows further classes.",
+)
+
 PLAIN = {
-    "builtins": ("set", "frozenset", "slice", "range", "complex", "bytearray", "list", "dict", "int", "float"),
+    "builtins": ("set", "frozenset", "slice", "range", "complex", "bytes", "bytearray", "list", "dict", "int", "float"),
     "collections": ("OrderedDict", "defaultdict", "Counter", "deque"),
     "numpy": ("dtype", "ndarray"),
     "numpy.core.multiarray": ("_reconstruct", "scalar"),
@@ -30,22 +38,37 @@ PLAIN = {
 }
 """By module, the functions and classes that only make a value."""
 REFUSAL = (
-    "would be unpickled from another worker",
-    "send tensors, arrays, numbers and strings, or allow it with torch.serialization.add_safe_globals",
+    "would be unpickled from another worker or a checkpoint, which could run any code",
+    "use tensors, arrays, numbers and strings, or allow it with torch.serialization.add_safe_globals",
 )
 
 
-class PeerUnpickler(pickle.Unpickler):
+class RestrictedUnpickler(pickle.Unpickler):
     """An unpickler for plain values, errors, and torch's records, such as a checkpoint's plans. It imports nothing."""
 
     def find_class(self, module: str, name: str, /) -> Any:
         """Return an already imported global if it is on the allowlist; otherwise raise NotElastic."""
         if (module, name) == ("torch.storage", "_load_from_bytes"):
             return _load_storage
-        definition = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-        if definition is None or not (name in PLAIN.get(module, ()) or _is_allowed(definition)):
-            raise NotElastic("an object", f"{module}.{name}", *REFUSAL)
+        if (definition := allowed_global(module, name)) is None:
+            raise refusal_of(f"{module}.{name}")
         return definition
+
+
+def restrict_peers() -> None:
+    """Let torch's collectives of objects use the restricted unpickler from now on."""
+    PEER_OBJECTS.check()
+    distributed_c10d._unpickler = RestrictedUnpickler  # type: ignore[assignment]
+
+
+def allowed_global(module: str, name: str) -> Any:
+    """Return the imported function or class that a pickle names; None if it may not be unpickled."""
+    definition = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return definition if name in PLAIN.get(module, ()) or _is_allowed(definition) else None
+
+
+def refusal_of(name: str) -> NotElastic:
+    return NotElastic("an object", name, *REFUSAL)
 
 
 def _load_storage(data: bytes) -> Any:
