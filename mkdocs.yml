@@ -12,7 +12,6 @@ hooks: [docs/site_hooks.py]
 extra_css: [site.css]
 exclude_docs: |
   site_hooks.py
-  moved.toml
   __pycache__/
 plugins:
   - search:

@@ -2,33 +2,18 @@
 
 Links in the sources are relative paths in the repository, so they work in a clone and on a code host as well. In the
 site, README.md is the home page, other Markdown files are pages, and any other file is shown as highlighted source.
-A page in moved.toml gets a page that redirects, and a page that has lost a section redirects its anchor.
 """
 
-import json
 import posixpath
 import re
-import tomllib
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
-from mkdocs.structure.pages import Page
-from mkdocs.utils import get_relative_url
 
 ROOT = Path(__file__).parents[1]
 OUTSIDE = "repository"  # the site's folder for files outside of docs/
 FENCE_OR_LINK = re.compile(r"^```.*?^```$|\]\((?![a-z]+:)(?P<path>[^)\s#]+)", re.MULTILINE | re.DOTALL)
-REDIRECT = """<!doctype html>
-<meta charset="utf-8">
-<title>This page has moved</title>
-<script>location.replace({sections}[location.hash] || "{target}")</script>
-<noscript><meta http-equiv="refresh" content="0; url={target}"></noscript>
-<p>This page has <a href="{target}">moved</a>.</p>
-"""
-REDIRECT_SECTIONS = """
-<script>{{ const target = {sections}[location.hash]; if (target) location.replace(target) }}</script>
-"""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -51,42 +36,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         else:
             files.append(File.generated(config, _site_path(path), content=text, inclusion=InclusionLevel.NOT_IN_NAV))
     return files
-
-
-def on_page_content(html: str, page: Page, **_: object) -> str:
-    sections = {}
-    for old, new in _moved().items():
-        path, _mark, anchor = old.partition("#")
-        if _site_path(posixpath.normpath(f"docs/{path}")) == page.file.src_uri:
-            sections[f"#{anchor}"] = get_relative_url(new.replace(".md", "/"), page.url)
-    return html + REDIRECT_SECTIONS.format(sections=json.dumps(sections)) if sections else html
-
-
-def on_post_build(config: MkDocsConfig) -> None:
-    site = Path(config.site_dir)
-    moved = _moved()
-    for page in (address for address in moved if "#" not in address):
-        new_page = moved[page].partition("#")[0]
-        headings = re.findall(r'<h[2-6] id="([^"]+)"', _built(site, new_page).read_text(encoding="utf-8"))
-        sections = {f"#{heading}": _url(f"{new_page}#{heading}") for heading in headings}
-        for name in (new_page, page):  # a section may have left the new page since
-            sections |= {old.removeprefix(name): _url(new) for old, new in moved.items() if old.startswith(f"{name}#")}
-        redirect = _built(site, page)
-        redirect.parent.mkdir(exist_ok=True)
-        redirect.write_text(REDIRECT.format(sections=json.dumps(sections), target=_url(moved[page])), encoding="utf-8")
-
-
-def _moved() -> dict[str, str]:
-    return tomllib.loads((ROOT / "docs/moved.toml").read_text(encoding="utf-8"))
-
-
-def _built(site: Path, page: str) -> Path:
-    return site / page.removesuffix(".md") / "index.html"
-
-
-def _url(address: str) -> str:
-    """As seen from another page of the site."""
-    return f"../{address.replace('.md', '/')}"
 
 
 def _site_path(path: str) -> str:

@@ -1,8 +1,6 @@
 """Parts of the script's `Job`: what it tells about its worker, and the calls for pipeline parallelism."""
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from operator import attrgetter
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -11,9 +9,8 @@ import torch
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.core.step import offer_steps
-from elaswave.engines.selection import loop_of, pipeline_of, provide_group, restore_group
+from elaswave.engines.selection import pipeline_of, provide_group, restore_group
 from elaswave.errors import ConfigError, is_failure
-from elaswave.run.events import Phase
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from torch.utils.data import Dataset as Source
@@ -194,28 +191,3 @@ class PipelineJob(Handle, PipelineCalls):
             member.close()
         else:
             member.engine.leave_job(error)
-
-
-class FormerNames:
-    """Aliases for inner parts of a `Job`, under the names of earlier releases. Scripts need none of them."""
-
-    member: Member
-
-    agent = property(attrgetter("member.client"))
-    identity = property(attrgetter("member.identity"))
-    index = property(attrgetter("member.index"))
-    settled = property(attrgetter("member.views.is_recovered"))
-    view = property(attrgetter("member.view"))
-    gradients = property(lambda self: loop_of(self).gradients)
-    stage = property(lambda self: pipeline_of(self).stage)
-
-    def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> AbstractContextManager[None]:
-        """Return a context that times one phase of a recovery; an alias of `Member.phase`."""
-        return self.member.phase(phase, times, since)
-
-    def computed(self, seconds: float) -> None:
-        """Record the time that this worker has computed for the current step."""
-        self.member.engine.note_computing(seconds)
-
-    def micro_batches(self) -> tuple[int, ...]:
-        return pipeline_of(self).open_step.micro_batches

@@ -17,7 +17,7 @@ from elaswave.core.member import Member, Probe
 from elaswave.engines.selection import engine_of, loop_for_kept_models, loop_of, sharded_engine
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
-from elaswave.handles import FormerNames, PipelineJob
+from elaswave.handles import PipelineJob
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
 from elaswave.launch.worker import successor
 from elaswave.launch.write_sandbox.entry import sandbox_if_successor
@@ -87,15 +87,12 @@ def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Prob
     return Job(joining.join(config, recorder=recorder, probe=probe))
 
 
-class Job(PipelineJob, FormerNames):
+class Job(PipelineJob):
     """One worker of a job. Your own loop uses `keep` and `steps`; pipeline parallelism uses `pipeline` and `shard`."""
 
     def __init__(self, member: Member) -> None:
         super().__init__(member)
         self._outside_training = OutsideTraining(member)
-
-    def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name not in vars(FormerNames)]
 
     @property
     def device(self) -> "torch.device":

@@ -153,7 +153,7 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("config", nargs="?", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
     parser.add_argument("--lose", type=int, nargs="+", default=[], metavar="RANK", help="ranks of failed workers")
     about = "number of workers of the job (default: two whole pipelines, or more for --lose; without CONFIG 8)"
-    parser.add_argument("--devices", "--workers", dest="workers", type=int, metavar="N", help=about)
+    parser.add_argument("--devices", dest="workers", type=int, metavar="N", help=about)
     parser.add_integer(
         "--per-node", "K", "workers per node, which fail together (default: one pipeline; without CONFIG 8)"
     )
@@ -165,7 +165,7 @@ def run(argv: Sequence[str]) -> int:
         parser.error("--tp, --cp and --ep go with --model-parameters, not with a CONFIG")
     config = load(arguments.config, overrides)
     if arguments.model_parameters is not None:
-        given = ("--workers", arguments.workers), ("--per-node", arguments.per_node)
+        given = ("--devices", arguments.workers), ("--per-node", arguments.per_node)
         return estimate.show(arguments, config, *(_positive(option, value, 8) for option, value in given))
     workers, lost = _workers_and_lost_ranks(config, arguments.workers, arguments.lose)
     per_node = _positive("--per-node", arguments.per_node, config.parallelism.stages)
@@ -191,16 +191,16 @@ def _positive(key: str, value: int | None, default: int) -> int:
 
 
 def _workers_and_lost_ranks(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[int, frozenset[int]]:
-    """Check `--workers` and `--lose`, and return the number of workers and the ranks that fail.
+    """Check `--devices` and `--lose`, and return the number of workers and the ranks that fail.
 
     By default there are two whole pipelines, or as many as the lost ranks need.
     """
     stages = config.parallelism.stages
     pipelines = max(2, math.ceil((max(lose, default=0) + 1) / stages))
-    count = _positive("--workers", workers, stages * pipelines)
+    count = _positive("--devices", workers, stages * pipelines)
     for rank in lose:
         if not 0 <= rank < count:
-            raise ConfigError("--lose", rank, f"there is no such rank; use 0 .. {count - 1}, or more --workers")
+            raise ConfigError("--lose", rank, f"there is no such rank; use 0 .. {count - 1}, or more --devices")
     if len(set(lose)) == count:
         raise ConfigError("--lose", tuple(sorted(set(lose))), f"no worker of {count} would be left; name fewer ranks")
     return count, frozenset(lose)

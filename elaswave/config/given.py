@@ -31,7 +31,6 @@ These are for what must be known before a config is read. Set them for `torchrun
   each.
 - `ELASWAVE_FORK_SERVER=0`: start an interpreter for every worker.
 - `ELASWAVE_FORCE_SUPERVISE=1`: keep torchrun's own agent, and give each worker a supervisor process.
-- `ELASWAVE_UNDERSTUDY_ON_HOST`: accepted, without effect.
 
 ElasWave also follows `OMP_NUM_THREADS` (`elaswave run` sets 1, as torchrun does), `CUDA_VISIBLE_DEVICES`,
 `WANDB_RUN_ID`, [`NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME`](running.md#which-network-the-workers-use), `OTEL_*`,

@@ -103,10 +103,10 @@ def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Dif
     left = settings_in(a)
     right = settings_in(b)
     return tuple(
-        Difference(what=f"{section}.{key}", a=repr(left[section].get(key)), b=repr(right[section].get(key)))
+        Difference(what=f"{section}.{key}", a=repr(left[section][key]), b=repr(right[section][key]))
         for section in BIT_DETERMINING_SECTIONS
-        for key in sorted({*left[section], *right[section]})
-        if left[section].get(key) != right[section].get(key)
+        for key in sorted(left[section].keys() & right[section].keys())
+        if left[section][key] != right[section][key]
     )
 
 

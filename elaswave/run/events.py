@@ -52,9 +52,6 @@ class StepPart(StrEnum):
     SNAPSHOT = "snapshot"
 
 
-Stage = StepPart  # the name in earlier releases
-
-
 class Kind(StrEnum):
     """Kinds of events; `event_fields` documents the fields of each."""
 

@@ -7,7 +7,6 @@ import pytest
 import torch
 from support.torchrun_job import ROOT, TrainJob
 
-from elaswave.handles import FormerNames
 from elaswave.job import Job
 
 SCRIPT = str(ROOT / "tests/support/handle_script.py")
@@ -39,7 +38,7 @@ def checked_outcomes(folder: Path) -> list[dict]:
     """Of each worker that has come to the end."""
     workers = [json.loads(path.read_text()) for path in sorted(folder.glob("outcomes-*.json"))]
     for outcomes in workers:
-        assert {name for name in dir(Job) if name[0] != "_" and name not in vars(FormerNames)} <= outcomes.keys()
+        assert {name for name in dir(Job) if name[0] != "_"} <= outcomes.keys()
         for name, row in EXPECTED.items():
             pairs = zip(outcomes[name], row, strict=True)
             assert [got[: len(start)] if type(got) is type(start) is str else got for got, start in pairs] == row, name

@@ -7,7 +7,6 @@ from support.training import Starter, digests, fault, history_of
 
 KILLS = fault([1], "backward", 3) + fault([2], "commit", 5)
 SETTINGS = (
-    "--snapshot.mode=gradient",
     "--parallelism.zero_layout=contiguous",
     "--elasticity.transport=tcp",
     "--snapshot.copies=1",

@@ -181,7 +181,7 @@ def test_a_script_of_ones_own_survives_a_kill(job: TrainJob, tmp_path: Path):
     alone, script = TrainJob(tmp_path / "alone"), tmp_path / "mine.py"
     script.write_text((ROOT / "tests/support/own_script.py").read_text())
     try:
-        modes = ["--snapshot.mode=gradient", "--parallelism.stages=2"]
+        modes = ["--parallelism.stages=2"]
         job.torchrun(2, command=[str(script), *OWN, *modes])
         alone.hurry()
         alone.torchrun(1, command=[str(ROOT / "tests/support/own_script.py"), *OWN])

@@ -83,4 +83,4 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
     run(command, "report", faulty)
     assert (site / "elaswave/reports/page.css").read_text().strip() in (faulty / "report.html").read_text()
     assert json.loads(run(command, "report", "--json", faulty))["recoveries"]
-    assert "rank" in run(command, "plan", "configs/train/gpt_tiny.toml", "--workers", "4", "--lose", "3")
+    assert "rank" in run(command, "plan", "configs/train/gpt_tiny.toml", "--devices", "4", "--lose", "3")

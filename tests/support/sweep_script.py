@@ -60,7 +60,7 @@ def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
 
 
 def view_of(job: ew.Job) -> int:
-    return job.member.client.newest_view.epoch if job.view else 0
+    return job.member.client.newest_view.epoch if job.member.view else 0
 
 
 def say(number: int, job: ew.Job, net: nn.Module) -> None:

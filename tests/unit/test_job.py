@@ -9,7 +9,6 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.errors import ConfigError
-from elaswave.run.events import Phase
 
 TOLD = {"device", "is_main", "loss", "member", "rank", "size", "step"}
 OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "position", "resume_epoch", "save", "share", "steps"}
@@ -24,7 +23,7 @@ def quiet() -> ew.Config:
 def test_it_offers_what_the_manual_names():
     with ew.join(quiet()) as job:
         assert {name for name in dir(job) if not name.startswith("_")} == TOLD | OF_LOOPS | OF_LAYERS
-        assert (job.step, job.rank, job.is_main, job.view, job.settled) == (0, 0, True, None, False)
+        assert (job.step, job.rank, job.is_main) == (0, 0, True)
 
 
 def test_a_job_trains_either_layers_or_a_loop():
@@ -89,17 +88,8 @@ def test_it_may_be_left_without_training():
         _ = 1 / 0
 
 
-def test_the_names_of_earlier_releases_work():
-    net, data = nn.Sequential(nn.Linear(2, 1)), TensorDataset(torch.ones(8, 2), torch.ones(8, 1))
-    sizes = ["--training.steps=1", "--training.train_batch_size=2", "--training.micro_batch_size=1"]
-    with ew.join(ew.load_config(None, ["--run.progress=false", *sizes])) as job:
-        model = job.pipeline(net, data, loss=nn.MSELoss())
-        sharded = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
-        for attempt in job.attempts():
-            with attempt, job.phase(Phase.MIGRATE, times := {}):
-                assert job.micro_batches() == (0, 1)
-                job.computed(7.0)
-                assert job.member.engine.open_step.busy_s == 7.0
-                model.forward_backward(attempt.micro_batches)
-                sharded.step()
-    assert [*times] == [Phase.MIGRATE]
+def test_the_package_lists_its_names_and_has_no_others():
+    assert dir(ew) == sorted(ew.__all__)
+    with pytest.raises(AttributeError) as caught:
+        ew.jion  # noqa: B018
+    assert caught.value.name == "jion"

@@ -10,7 +10,6 @@ from elaswave.base.tensor_blocks import Scalars
 from elaswave.config import Config, Numerics
 from elaswave.core.collective_backend import gather_rows
 from elaswave.core.member import Member
-from elaswave.engines.pipeline.execution.gradients import StageGradients
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.engines.pipeline.open_step import OpenStep
 from elaswave.engines.pipeline.vote import Vote
@@ -20,25 +19,20 @@ from elaswave.state.numerics import scales
 from elaswave.state.zero.schema import FRESH
 
 NAMED_MAX = 3  # parameters that an event names
-STAYS_EXACT = (
-    "this training began with an earlier release, so its gradient sums keep 64 bits in spite of training.numerics = "
-    "'compact'; see docs/upgrading.md"
-)
 
 
 def first_scales(config: Config) -> scales.Scales:
     return scales.FIRST_COMPACT if config.training.numerics is Numerics.COMPACT else scales.FIRST
 
 
-def adopt_scales(member: Member, gradients: StageGradients, scalars: Scalars) -> scales.Scales:
-    """Return the scales of a restored state, and give this worker's sums the width that its training began with."""
-    restored = first_scales(member.config) if scalars.get(FRESH) else scales.Scales.from_scalars(scalars)
-    if member.config.training.numerics is Numerics.COMPACT:
-        gradients.set_numerics(Numerics.COMPACT if restored.is_compact else Numerics.EXACT)
-        warning = scales.coarse_sums_warning(member.config.micro_batches) if restored.is_compact else STAYS_EXACT
-        if warning and member.index == 0 and not member.has_committed_step:
-            tell_warning(member.recorder, warning)
-    return restored
+def adopt_scales(member: Member, scalars: Scalars) -> scales.Scales:
+    """Return the scales of a restored state; the first ones if it has none for sums of this width."""
+    first = first_scales(member.config)
+    restored = scales.Scales.from_scalars(scalars)
+    warning = first.is_compact and scales.coarse_sums_warning(member.config.micro_batches)
+    if warning and member.index == 0 and not member.has_committed_step:
+        tell_warning(member.recorder, warning)
+    return first if scalars.get(FRESH) or restored.is_compact != first.is_compact else restored
 
 
 class Rescaler:

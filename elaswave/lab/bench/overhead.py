@@ -60,9 +60,7 @@ MEMORY_GOAL = 1.3
 PIPELINE_MEMORY_GOAL = 1.8
 """The most memory that a worker may take, snapshots and sums included, in peaks of the smallest rival."""
 TUNED = "tuned "
-OLD_TUNED_PREFIX = "flushing "
-"""The prefix for the name of a rival that has ElasWave's process settings (`TUNED`), and an older spelling that is
-still accepted."""
+"""The prefix for the name of a rival that has ElasWave's process settings (`TUNED`)."""
 KINDS: Mapping[str, tuple[str, Sequence[str]]] = {
     "data parallel": ("", (DDP,)),
     "sharded optimizer": ("", (ZERO, DEEPSPEED)),
@@ -124,14 +122,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--stages", type=int_at_least(2), help="of the pipelines; further workers are replicas (default: --workers)")
     add("--repetitions", type=int_at_least(1), default=15, help="blocks of every contender, in turns (default 15)")
     add("--steps", type=int_at_least(1), default=2, help="steps per block (default 2)")
-    add("--contenders", nargs="+", type=_normalize_name, choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
+    add("--contenders", nargs="+", choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
     add("--parts", action="store_true", help="tell what the parts of a step take, of ElasWave and of DDP")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 6 layers of width 256)")
-
-
-def _normalize_name(contender: str) -> str:
-    """Return a contender's name from the command line, with the older prefix `OLD_TUNED_PREFIX` replaced by `TUNED`."""
-    return contender.replace(OLD_TUNED_PREFIX, TUNED, 1) if contender.startswith(OLD_TUNED_PREFIX) else contender
 
 
 def duration_s(arguments: argparse.Namespace) -> float:

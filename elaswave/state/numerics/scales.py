@@ -144,7 +144,7 @@ class Scales:
     Attributes:
         squares: for squared gradients, which some steps sum instead.
         changes: how often a step was computed again.
-        is_compact: the sums have 32 bits. Runs that began with 0.5.0 or earlier keep 64, whatever their config says.
+        is_compact: the sums have 32 bits.
     """
 
     gradients: Exponents
@@ -167,7 +167,7 @@ class Scales:
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """Read the scales from the scalars of a state. States of older releases have none, so all scales are 1."""
+        """Read the scales from the scalars of a state. Without any, all scales are 1."""
         numbers = {
             name.removeprefix(SCALES_PREFIX): int(value or 0)
             for name, value in scalars.items()

@@ -11,8 +11,6 @@ from elaswave.base.ranges import Range
 from elaswave.base.tensor_blocks import Scalars
 
 SKIP_PREFIX = "skip."
-SKIPS = f"{SKIP_PREFIX}on"
-"""Name of the scalar that is true if the training skips; one that an earlier release began steps with zeros instead."""
 LAGGING_PREFIX = f"{SKIP_PREFIX}state."  # then a weight that lags, a dot, and the name of one of its scalars
 
 

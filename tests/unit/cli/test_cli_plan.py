@@ -9,7 +9,7 @@ import pytest
 from elaswave.cli.main import main
 
 CONFIG = str(Path(__file__).parents[3] / "configs/train/gpt_tiny.toml")
-GRID = ("--parallelism.stages", "3", "--workers", "9")
+GRID = ("--parallelism.stages", "3", "--devices", "9")
 OWN = """
 import torch
 from torch import nn
@@ -50,7 +50,7 @@ def test_before_and_after(capsys: pytest.CaptureFixture[str]):
 
 
 def test_a_worker_whose_layers_are_its_own_shows_them(capsys: pytest.CaptureFixture[str]):
-    words = ("--lose", "3", "--workers", "6", "--parallelism.stages", "3", "--parallelism.fluid=true")
+    words = ("--lose", "3", "--devices", "6", "--parallelism.stages", "3", "--parallelism.fluid=true")
     out = shown(capsys, *words, "--parallelism.schedule=1f1b-split", "--training.train_batch_size=96")
     before, after = out.split("after: 5 workers")
     assert not [line for line in before.splitlines() if "│ layers" in line]
@@ -73,20 +73,20 @@ def test_clocks_are_shown_when_they_are_set(capsys: pytest.CaptureFixture[str]):
 
 def test_many_workers_are_summed_up(capsys: pytest.CaptureFixture[str]):
     out = shown(
-        capsys, "--lose", "3", "6", "--workers", "80", "--parallelism.stages", "2", "--training.train_batch_size=160"
+        capsys, "--lose", "3", "6", "--devices", "80", "--parallelism.stages", "2", "--training.train_batch_size=160"
     )
     assert "39 workers: 2-3 each" in out
     assert "(1 failed)" in out
 
 
 def test_a_stage_without_anyone(capsys: pytest.CaptureFixture[str]):
-    out = shown(capsys, "--lose", "1", "3", "--parallelism.stages", "2", "--workers", "4", "--per-node", "1")
+    out = shown(capsys, "--lose", "1", "3", "--parallelism.stages", "2", "--devices", "4", "--per-node", "1")
     assert "stages of 2+0 workers, layers 0-5 | none" in out
     assert "to move" in out
 
 
 def test_state_that_is_on_no_survivor_is_told(capsys: pytest.CaptureFixture[str]):
-    out = shown(capsys, "--lose", "1", "2", "3", "--workers", "4", "--snapshot.copies", "1", "--per-node", "1")
+    out = shown(capsys, "--lose", "1", "2", "3", "--devices", "4", "--snapshot.copies", "1", "--per-node", "1")
     assert "lost: the state of rank" in out
     assert "must resume from its last checkpoint" in out
     assert "paused: elasticity.min_workers = 2" in out
@@ -95,10 +95,10 @@ def test_state_that_is_on_no_survivor_is_told(capsys: pytest.CaptureFixture[str]
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--lose", "4", "--workers", "4"), "--lose = 4: there is no such rank; use 0 .. 3"),
+        (("--lose", "4", "--devices", "4"), "--lose = 4: there is no such rank; use 0 .. 3"),
         (("--lose", "-1"), "--lose = -1: there is no such rank"),
-        (("--lose", "0", "1", "--workers", "2"), "--lose = [0, 1]: no worker of 2 would be left"),
-        (("--workers", "0"), "--workers = 0: give at least 1"),
+        (("--lose", "0", "1", "--devices", "2"), "--lose = [0, 1]: no worker of 2 would be left"),
+        (("--devices", "0"), "--devices = 0: give at least 1"),
         (("--per-node", "0"), "--per-node = 0: give at least 1"),
         (("--parallelism.stage", "2"), "unknown key"),
         (

@@ -1,7 +1,6 @@
 """Links of the documents, and pages that the code names, lead to files that are there, and to headings in them."""
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -60,12 +59,3 @@ def test_messages_and_comments_name_pages_that_exist():
     assert len(named) > 30
     missing = {(link, name) for link, name in named if not exists(link, ROOT / "README.md")}
     assert {(link, name) for link, name in missing if link not in OF_OTHER_PROJECTS} == set()
-
-
-def test_moved_pages_lead_to_pages_that_exist():
-    listing = ROOT / "docs/moved.toml"
-    moved = tomllib.loads(listing.read_text())
-    assert [new for new in moved.values() if not exists(new, listing)] == []
-    assert [old for old in moved if exists(old, listing)] == []
-    pages = {old.partition("#")[0] for old in moved}
-    assert [page for page in pages if page not in moved and not exists(page, listing)] == []

@@ -9,7 +9,6 @@ from elaswave.config import Config
 
 ROOT = Path(__file__).parents[3]
 MANUAL = "\n".join(page.read_text() for page in (ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/*.md")))
-WITHOUT_EFFECT = "ELASWAVE_UNDERSTUDY_ON_HOST"
 OF_TORCHTITAN = {"training.global_batch_size", "checkpoint.enable", "checkpoint.async_mode", "parallelism.spmd_backend"}
 
 
@@ -35,7 +34,7 @@ def test_settings_exist():
 
 def test_variables_exist():
     of_checkpoints = {f"ELASWAVE_CHECKPOINT_{key.upper()}" for key in Config().checkpoint.model_dump()}
-    named = {*re.findall(r"ELASWAVE_\w+", MANUAL)} - of_checkpoints - {WITHOUT_EFFECT}
+    named = {*re.findall(r"ELASWAVE_\w+", MANUAL)} - of_checkpoints
     assert [name for name in named if name not in strings_of_package()] == []
 
 

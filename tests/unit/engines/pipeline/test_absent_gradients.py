@@ -1,6 +1,5 @@
-"""A weight without a gradient in a step is skipped, as in torch; a run of an earlier release keeps its zeros."""
+"""A weight without a gradient in a step is skipped, as in torch."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -10,8 +9,6 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 import elaswave as ew
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE
-from elaswave.state.zero.skipping import SKIPS
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 STEPS = 6
@@ -41,12 +38,12 @@ def adamw(parameters: object) -> torch.optim.Optimizer:
     return torch.optim.AdamW(parameters, lr=0.05, weight_decay=0.5)
 
 
-def in_torch(*, with_zeros: bool = False) -> dict[str, torch.Tensor]:
+def in_torch() -> dict[str, torch.Tensor]:
     net = Branches()
     optimizer = adamw(net.parameters())
-    for step, x in enumerate(X.split(BATCH), 1):
+    for x in X.split(BATCH):
         for parameter in net.parameters():
-            parameter.grad = torch.zeros_like(parameter) if with_zeros and step > 1 else None
+            parameter.grad = None
         nn.functional.mse_loss(net(x), x.sin()).backward()
         optimizer.step()
     return net.state_dict()
@@ -79,14 +76,3 @@ def test_a_weight_without_a_gradient_is_skipped_but_not_one_with_zeros(numerics:
 def test_a_resumed_run_knows_each_weights_step_count(tmp_path: Path, is_reordered: bool):
     resumed = in_a_job(f"--checkpoint.resume={checkpoint_of(3, tmp_path)}", is_reordered=is_reordered)
     torch.testing.assert_close(resumed, in_a_job(), rtol=0, atol=0)
-
-
-def test_a_run_of_an_earlier_release_keeps_stepping_with_zeros_and_says_so(tmp_path: Path, capfd):
-    file = checkpoint_of(1, tmp_path) / MANIFEST_FILE
-    manifest = json.loads(file.read_text())
-    assert manifest["scalars"][SKIPS]
-    manifest["scalars"] = {name: value for name, value in manifest["scalars"].items() if not name.startswith("skip.")}
-    file.write_text(json.dumps(manifest))
-    capfd.readouterr()
-    torch.testing.assert_close(in_a_job(f"--checkpoint.resume={file.parent}"), in_torch(with_zeros=True))
-    assert capfd.readouterr().err.count("4 weights without a gradient, such as 0.rare.weight") == 1

@@ -82,19 +82,18 @@ def test_a_weight_with_hundreds_of_uses_is_trained_as_by_torch(where: str):
     torch.testing.assert_close(weights_of(layers), weights_of([plain]), rtol=0, atol=1e-5)
 
 
-def test_a_resumed_run_has_the_same_bits_and_one_of_an_earlier_release_keeps_64(tmp_path: Path, caplog):
-    def resumed(name: str, steps: int, numerics: str = "compact") -> tuple[Any, torch.Tensor, int]:
+def test_a_resumed_run_has_the_same_bits_and_one_of_an_earlier_release_gets_32(tmp_path: Path):
+    def resumed(name: str, steps: int, numerics: str = "compact") -> tuple[Any, torch.Tensor]:
         layers = made()
         checkpoint = {"folder": str(tmp_path / name), "every_steps": steps, "resume": "auto"}
-        caplog.clear()
         dtype, _ = trained(layers, checkpoint, steps=steps, numerics=numerics)
-        return dtype, weights_of(layers), caplog.text.count("keep 64 bits")
+        return dtype, weights_of(layers)
 
     compact, exact = resumed("compact", 6)[1], resumed("exact", 6, "exact")[1]
     assert not torch.equal(compact, exact)
     resumed("new", 2)
-    dtype, weights, warnings = resumed("new", 6)
-    assert (dtype, warnings) == (torch.int32, 0)
+    dtype, weights = resumed("new", 6)
+    assert dtype is torch.int32
     assert torch.equal(weights, compact)
 
     resumed("old", 2, "exact")
@@ -102,10 +101,9 @@ def test_a_resumed_run_has_the_same_bits_and_one_of_an_earlier_release_keeps_64(
     manifest = json.loads(file.read_text())
     manifest["config"]["training"]["numerics"] = "compact"
     file.write_text(json.dumps(manifest))
-    resumed("old", 4)
-    dtype, weights, warnings = resumed("old", 6)  # from a checkpoint of this release
-    assert (dtype, warnings) == (torch.int64, 1)
-    assert torch.equal(weights, exact)
+    dtype, weights = resumed("old", 6)
+    assert dtype is torch.int32
+    torch.testing.assert_close(weights, exact, rtol=0, atol=1e-5)
 
 
 def test_steps_of_an_ordinary_run_are_not_reported_as_computed_again():
