@@ -57,7 +57,7 @@ def test_a_capture_waits_for_nothing_and_needs_few_reads():
 
 def test_the_main_workers_tensors_pass_a_step_later_without_a_wait(capsys):
     scripts = [new_script(), new_script()]
-    main, other = (MainValues(lambda script=script: {"": script}, set, tells=True) for script in scripts)
+    main, other = (MainValues(lambda script=script: {"": script}, set) for script in scripts)
     for _ in range(6):
         torch.accelerator.synchronize()  # as each step does once
         waits = pretend.counts().waits

@@ -8,6 +8,7 @@ from test_real_ranks import results_in, run
 
 SCRIPT = str(ROOT / "tests/support/library_script.py")
 TOOLKIT = str(ROOT / "tests/support/toolkit_script.py")
+MAY_LOSE = "--elasticity.may_lose=trainer.average"
 
 
 @pytest.mark.slow
@@ -23,8 +24,8 @@ def test_a_new_main_worker_has_the_average_in_the_trainer_of_an_installed_toolki
 
 
 @pytest.mark.slow
-def test_an_average_that_is_too_large_starts_over_as_a_whole(tmp_path):
-    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH="70000")
+def test_an_average_that_is_too_large_starts_over_as_a_whole_if_it_may_be_lost(tmp_path):
+    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH="70000", ELASWAVE_SETTINGS=MAY_LOSE)
     results = results_in(output)
     assert results["total"] == "126.0", output
     assert int(results["count"]) < 6, "the count must not outlive the weights"

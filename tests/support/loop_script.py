@@ -245,7 +245,7 @@ def apart(job):
     net.body.requires_grad_(False)
     optimizer = torch.optim.AdamW([*net.head.parameters(), temperature], lr=0.01, fused=True)
     best, seen = {"loss": np.float32("inf")}, []
-    job.keep(net, optimizer, best)
+    job.keep(net, optimizer, best, buffers={"last": "first"})
     for step in job.steps(DataLoader(Images(), 4, shuffle=True), batches_per_step=4, epochs=4):
         for batch in step:
             logits = net(batch["image"].contiguous(memory_format=torch.channels_last)) * temperature.mean()

@@ -27,13 +27,13 @@ from elaswave.core.waiting import ReplacementWait, poll_peers, poll_views, show_
 from elaswave.engines.pipeline.engine import PipelineEngine
 from elaswave.engines.pipeline.handles import Attempt
 from elaswave.engines.pipeline_script.progress import NEW, Progress, choose_source, owes_main_work, why_restart
-from elaswave.engines.pipeline_script.variables import REMEDY, Place, Variables
+from elaswave.engines.pipeline_script.variables import CHANGED_TWICE, NEW_OBJECT, Place, Variables
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import MainWork
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.losses import Suspects, refuse
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
 
@@ -94,6 +94,7 @@ class ScriptBody(ScriptEnd):
         self._attempt: ScriptAttempt | None = None  # that whose body is running
         self._due_save: Callable[[], None] | None = None
         self._earlier_of_main = dict[str, Any]()  # the main worker's values before the body that has left the loop
+        self._losses: tuple[list[str], list[str]] = [], []  # see `Variables.losses_in`
         self._has_collected_ahead = False
         self._may_change_members = False
         self._has_ended = False  # the training
@@ -167,21 +168,20 @@ class ScriptBody(ScriptEnd):
         if attempt.step == step and not attempt.is_cut:
             self._note(done=step, done_as_main=step if self._is_main else NEW)
             self._may_change_members = not (attempt.is_repeated or has_left)
-            self._tell_limits(step)
             self._variables.take((step, Place.END))
+            self._find_losses(step)
         elif has_left and not attempt.is_cut:
             self._variables.take((step, Place.EXIT))
         if attempt.lacks_answer:
             worker_log.warning(STORED_ANSWER.format(step=step))
 
-    def _tell_limits(self, step: int) -> None:
-        """Name what a failure would cost, on the last worker, after 1, 2, 4, 8 ... steps of this run."""
+    def _find_losses(self, step: int) -> None:
+        """Note on the last worker what a failure or a resume would lose, so that all refuse it when they meet."""
         member = self._member
         may_need_them = member.size > 1 or member.checkpoints.are_on
-        is_due = (step - member.checkpoints.origin_step).bit_count() == 1 and member.index == member.size - 1
-        if may_need_them and is_due:
+        if may_need_them and member.index == member.size - 1:
             with omissions.tolerated("the script's variables are not searched for what a new worker would lack"):
-                self._variables.name_limits((step - 1, Place.END))
+                self._losses = self._variables.losses_in(step)
 
     # -- between two bodies ------------------------------------------------------------------------------------
 
@@ -208,13 +208,20 @@ class ScriptBody(ScriptEnd):
         of_main = self._variables.of_main
         if self._progress.left_in == member.step:
             self._earlier_of_main = _main_values_for(of_main.state(), self._progress)
-        reports = gather_json(member.world(), of_main.report())
+        large_values = self._variables.large_values
+        gather = partial(gather_json, member.world())
+        changed_values = of_main.report()
+        own_suspects = large_values.report(Suspects(of_main.too_large)) if member.size > 1 else None
+        reports, suspects, losses = zip(*gather([changed_values, own_suspects, self._losses]), strict=True)
         of_main.learn(reports[member.world().members.index(main_id(member))])
         self._note(met=member.step)
         self._has_collected_ahead = False
         if self._due_save is not None:
             self._due_save()
             self._due_save = None
+        large_values.review(suspects, gather)
+        for loss, paths in zip((NEW_OBJECT, CHANGED_TWICE), losses[-1], strict=True):
+            refuse(loss, paths, member.config.elasticity.may_lose)
 
     # -- after a recovery --------------------------------------------------------------------------------------
 
@@ -314,9 +321,7 @@ class ScriptBody(ScriptEnd):
         else:
             if must_repeat and (member.step - 1, Place.END) in variables:
                 self._note(done=member.step - 1)
-            variables.go_back(start := (self._progress.done, Place.END))
-            if paths := variables.changed_for_good(start):
-                worker_log.warning(f"the repeated step may change {format_paths(paths)} twice; {REMEDY}")
+            variables.go_back((self._progress.done, Place.END))
         if self.is_owed:
             self._note(was_main=self._progress.was_main and self._is_main)  # it takes over at the update
             return

@@ -10,16 +10,20 @@ from typing import Any
 import numpy as np
 import torch
 
-from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
 from elaswave.core.member import Member
-from elaswave.script.variables.changes import Changes, format_paths
+from elaswave.script.variables.changes import Changes, holders_of
+from elaswave.script.variables.losses import LargeValues, Loss
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.objects import roots_of_script
+from elaswave.script.variables.objects import readable, roots_of_script
 from elaswave.script.variables.undo import ABSENT, Undo
 from elaswave.script.variables.values import UNSENDABLE, to_send
 
-REMEDY = "see docs/replacements.md#in-a-pipeline"
+NEW_OBJECT = Loss("a new worker or a resumed run would lack {}", "Make that object before the loop")
+CHANGED_TWICE = Loss(
+    "a step that a failure repeats would change {} twice, as that can't be set back",
+    "Compute it from attempt.step, or keep less than 16 MB of tensors",
+)
 
 
 class Place(IntEnum):
@@ -39,6 +43,7 @@ class Variables:
     Attributes:
         roots: the script's modules and running functions. These stay readable after they have returned.
         of_main: the values that only the main worker changes.
+        large_values: refuses those of them that are too large for the next main worker.
     """
 
     def __init__(self, member: Member, left_out: Collection[int]) -> None:
@@ -49,11 +54,14 @@ class Variables:
         generators = SimpleNamespace(torch=torch.default_generator, python=random.random.__self__)
         generators.numpy = np.random.random.__self__
         self.roots = {**script_roots, "global generators": generators}
-        self.of_main = MainValues(lambda: script_roots, lambda: left_out, tells=True)
+        self.of_main = MainValues(lambda: script_roots, lambda: left_out)
         self._changes = Changes(member.config.elasticity.script_state)
         self._changes.begin(self.roots, left_out)
         self._snapshots: dict[Point, Undo] = {}
-        self._named = set[str]()
+        may_lose = member.config.elasticity.may_lose
+        self.large_values = LargeValues(lambda: self._changes.read(self.roots, left_out), may_lose)
+        self._kinds = set[tuple[str, type]]()  # of the script's objects, at the last search for new ones
+        self._new_objects = dict[str, bool]()  # see `Changes.unsendable`
 
     def __contains__(self, point: Point) -> bool:
         return point in self._snapshots
@@ -82,21 +90,21 @@ class Variables:
             if value is not ABSENT and to_send(value, self._left_out) is not UNSENDABLE:
                 part.write(value)
 
-    def changed_for_good(self, point: Point) -> list[str]:
-        """Return the paths of what has changed since a snapshot, and can't be set back."""
-        undo = self._snapshots[point]
-        return [*undo.too_large(), *undo.changed_library_objects(), *undo.moved_iterators().values()]
+    def losses_in(self, step: int) -> tuple[list[str], list[str]]:
+        """Return the paths of the `NEW_OBJECT`s after a step's body, and of what would be `CHANGED_TWICE`.
 
-    def name_limits(self, point: Point) -> None:
-        """Log once what a new worker wouldn't get, and what a body that is repeated from a snapshot couldn't undo."""
-        limits = {
-            "a new worker or a resumed run would lack {}": self._changes.unsendable(self.roots, self._left_out),
-            "a step that a failure repeats would change {} twice": self.changed_for_good(point),
-        }
-        for text, paths in limits.items():
-            if unnamed := [path for path in paths if path not in self._named]:
-                self._named.update(unnamed)
-                worker_log.warning(f"{text.format(format_paths(unnamed))}; {REMEDY}")
+        A new object counts if it has replaced an earlier value, or if a later step has changed it. Others are taken for
+        those of a single step.
+        """
+        before = self._snapshots[step - 1, Place.END]
+        kinds = self._snapshots[step, Place.END].kinds()
+        if kinds != self._kinds or step.bit_count() == 1:  # a snapshot doesn't note all kinds of objects
+            self._kinds = kinds
+            self._new_objects = self._changes.unsendable(self.roots, self._left_out)
+        parts = before.changed_parts() if self._new_objects else ()
+        in_place = {holder for part, _ in parts for holder in holders_of(part.path)[1:]}
+        lacking = [path for path, is_outdated in self._new_objects.items() if is_outdated or readable(path) in in_place]
+        return lacking, [*before.too_large(), *before.changed_library_objects(), *before.moved_iterators().values()]
 
     @contextmanager
     def _as_at(self, point: Point) -> Iterator[None]:

@@ -221,7 +221,7 @@ def report_difference(difference: ConfigError) -> None:
 
 
 def review_broadcast(broadcasts_buffers: bool | None) -> None:
-    """Let the loop warn once buffers change, if the script has set DDP's `broadcast_buffers` to False."""
+    """Let the loop refuse buffers that change, if the script has set DDP's `broadcast_buffers` to False."""
     Hints.expects_own_buffers |= broadcasts_buffers is False
 
 

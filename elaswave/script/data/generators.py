@@ -8,7 +8,7 @@ Generators are found in a transform, a sampler, a closure or a variable. Two gen
 same numbers, as for an image and its mask. Attributes of a module or of the loader's dataset are seeded between steps,
 too.
 
-A resumed run keeps the seed with which it began.
+The seeds that the script has given them enter the job's seed, which a resumed run keeps.
 """
 
 import gc
@@ -28,6 +28,7 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_user_code, module_of
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.variables.objects import attributes_of, frames_above, is_of_product
 from elaswave.state import rng_resharding
 from elaswave.state.rng_resharding import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
@@ -71,9 +72,7 @@ class OwnGenerators:
         key_by_state = dict[str, int]()
         for path, generator in reachable(roots):
             if generator not in left_out:
-                key = known_keys.get(generator) or int.from_bytes(
-                    hashlib.blake2b(path.encode(), digest_size=8).digest()
-                )
+                key = known_keys.get(generator) or _hash_of(path)
                 self.keys[generator] = key_by_state.setdefault(state_text(generator), key)
         return bool(self.keys.keys() - known_keys.keys())
 
@@ -87,6 +86,37 @@ class OwnGenerators:
         with restoring(self.keys):
             self.seed(*position)
             yield
+
+
+def seeds_in(roots: Mapping[str, Any]) -> list[int]:
+    """Return, sorted, a number for each seed that the script has given to a generator that `roots` lead to.
+
+    A generator that the operating system has seeded doesn't count, so that runs stay reproducible. A `random.Random`
+    doesn't tell that, and libraries have such ones for their own use: it counts only as a root or a root's attribute.
+    """
+    attributes = (part for root in roots.values() for part in attributes_of(root).values())
+    of_script = {*map(id, roots.values()), *map(id, attributes)}
+    seeds = set[int]()
+    for _, generator in reachable(roots):
+        if generator in GLOBAL_GENERATORS:
+            continue
+        if isinstance(generator, torch.Generator):
+            if generator.initial_seed() < SCRIPT_SEED_LIMIT:
+                seeds.add(generator.initial_seed())
+        elif id(generator) in of_script if isinstance(generator, random.Random) else _is_seeded(generator):
+            seeds.add(_hash_of(state_text(generator)))
+    return sorted(seeds)
+
+
+def _is_seeded(generator: Any) -> bool:
+    """Return whether a generator of numpy has a seed of the script; by itself, numpy draws one of 128 bits."""
+    bits = generator.bit_generator if isinstance(generator, np.random.Generator) else generator._bit_generator
+    entropy = getattr(bits.seed_seq, "entropy", None)
+    return not isinstance(entropy, int) or entropy < 1 << 64
+
+
+def _hash_of(text: str) -> int:
+    return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest())
 
 
 # -- finding them ----------------------------------------------------------------------------------------------------

@@ -143,7 +143,7 @@ class Loop:
         self.engine = engine
         self.kept = kept
         self.replay: Replay = between_trainings.replay
-        self.script = Script(script_state, between_trainings.changes, kept, member.recorder)
+        self.script = Script(member.config.elasticity, between_trainings.changes, kept, member.recorder)
         self.workers = ActiveWorkers(member, between_trainings.known_workers, engine.abandon_step)
         self.status = LoopStatus(member, self.workers, self.replay)
         self.data = LoopData(self.status)
@@ -412,7 +412,7 @@ class Loop:
         if self.engine.computes_alone:
             hints.tell_of_idle_workers(len(self.workers.ids), self.data.epochs.batches_per_step)
         hints.tell_of_uneven_lanes(self.data.batches)
-        hints.tell_of_changing_buffers(self.buffers, len(step.batches), self.status.kind.data_ranks)
+        hints.refuse_lost_buffers(self.buffers, len(step.batches), self.status.kind.data_ranks)
         if not (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))):
             hints.tell_of_nonfinite_weights(step.number)
         hints.tell_of_coarse_sums(self.gradients.numerics, len(step.batches))

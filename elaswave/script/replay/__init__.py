@@ -35,8 +35,6 @@ A replay has these limits:
 - The journal takes about 30 bytes a step in memory. Above 64 MB, the oldest skipped steps are dropped. Above 1 GB, the
   oldest of all steps are dropped.
 - Between two events, 262,144 numbers from tensors are recorded. A replay computes further ones from untrained weights.
-- A checkpoint contains no journal above 256 MB. The resumed run then gets only the values.
-- Besides kept tensors, a checkpoint contains 256 MB of changed tensors. The resumed run names the others.
 - The 30,000 values that are nearest to the script are compared. The others stay as the replay left them.
 - Above 256 MB, the oldest of the sandbox's temporary files are removed.
 """

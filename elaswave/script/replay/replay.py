@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
 JOURNAL_MAX = 128 << 20  # compressed
-STORED_MAX = 256 << 20  # a checkpoint has no journal that is larger, compressed
 REMEDY = "Decide by what is the same on all workers, such as step['loss'], and never by a clock. The others continue"
 
 
@@ -481,7 +480,7 @@ class Replay:
         self.expect(ReplayKind.TRAINING)
 
     def stored(self, skip_to_here: Callable[[], Skip | None]) -> dict[str, Any]:
-        """Return this training's part of the journal for a checkpoint; no lines if they are too large.
+        """Return this training's part of the journal for a checkpoint.
 
         `skip_to_here` returns a skip for the steps since the last inspection, if a replay can leave them out.
         """
@@ -492,8 +491,6 @@ class Replay:
         excerpt = self.journal.excerpt(self._first_line, self._stored_until, last_skip)
         if modes.are_skips_doubtful() or self._setting is ScriptState.REPLAY:
             excerpt = journal.without_skips(excerpt)
-        if len(excerpt["lines"]) + len(excerpt["skipped"]) > STORED_MAX:
-            return {"journal": None}
         exit_line = json.dumps(self._stored_exit_line) if self.has_stored_exit else None
         return {"journal": excerpt["lines"], "journal_index": {**excerpt, "lines": None}, "exit_line": exit_line}
 

@@ -5,17 +5,14 @@ an average of the weights. What has changed since the first loop began, is the s
 sent. All else is each worker's own, such as a time or the sum of its own losses.
 """
 
-import sys
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from io import IOBase
 from types import FrameType, FunctionType
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import worker_log
 from elaswave.communicator.group import Group
@@ -25,12 +22,15 @@ from elaswave.launch.worker import successor
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
-from elaswave.script.variables.library_objects import attributes_set_by_libraries, has_variables_of_script
+from elaswave.script.variables.library_objects import (
+    attributes_set_by_libraries,
+    has_variables_of_script,
+    is_of_process,
+)
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng_resharding, state_copies, states
 
-STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
 NAMES_MAX = 12  # paths that one line of output names
 RECORDED_MAX = 200  # the same for an event
 COMPUTED = (float, np.floating, *ARRAYS, *rng_resharding.GENERATOR_TYPES, Optimizer)
@@ -194,36 +194,39 @@ class Changes:
         """Return all variables that the script has changed since its first loop began, copied for a checkpoint.
 
         All are stored, as nobody knows which of them the replay of a resumed run gets right. `is_in_step`: they are for
-        a process that goes on at this very line, and so needs all results, of any size.
+        a process that goes on at this very line, and so needs the results of the model, too.
         """
         if self._baseline is None:
             return None
         present = Values(roots, kept, self._baseline, reads_results=is_in_step)
-        bytes_left = sys.maxsize if is_in_step else STORED_MAX
-        changes = list[Any]()
         paths = {*present.changed(), *self._skipped_in(present)}
-        for change in map(Change._make, _changes_of(present, paths, is_part_of_whole=False)):
-            size = sum(leaf.nbytes for leaf in tree_leaves(change.value) if isinstance(leaf, ARRAYS))
-            if size > bytes_left:
-                change = change._replace(is_sent=False, value=None)
-                size = 0
-            bytes_left -= size
-            changes.append(tuple(change._replace(value=state_copies.copy_state(change.value, copy_on_host))))
-        return changes
+        changes = map(Change._make, _changes_of(present, paths, is_part_of_whole=False))
+        return [tuple(change._replace(value=state_copies.copy_state(change.value, copy_on_host))) for change in changes]
 
-    def unsendable(self, roots: Roots, kept: Collection[int]) -> list[str]:
+    def read(self, roots: Roots, kept: Collection[int]) -> Values:
+        """Read the script's values, which tell what has changed since its first loop began."""
+        return Values(roots, kept, self._baseline or values.NO_BASELINE)
+
+    def unsendable(self, roots: Roots, kept: Collection[int]) -> dict[str, bool]:
         """Return the paths of the objects that the script has made since its first loop began, and that aren't sent.
 
-        Files and the bookkeeping of libraries are left out, and so are the parts of an object that is named.
+        Each comes with whether a new worker would have an outdated value there, and not just lack a variable. Objects
+        of the process and the bookkeeping of libraries are left out, and so are the parts of an object that is named.
         """
         assert self._baseline is not None
         present = Values(roots, kept, self._baseline, read_max=0)
-        paths = list[str]()
-        for change in map(Change._make, _changes_of(present, present.changed())):
+        changed = present.changed()
+        paths = dict[str, bool]()
+        of_process = set[str]()
+        for change in map(Change._make, _changes_of(present, changed)):
             value = present.by_path[change.path]
-            is_lacking = not (change.is_sent or _is_harmless(change, value) or isinstance(value.thing, IOBase))
-            if is_lacking and not within([change.path], paths):
-                paths.append(change.path)
+            if change.is_sent or _is_harmless(change, value) or within([change.path], of_process):
+                continue
+            if is_of_process(value.thing, kept):
+                of_process.add(change.path)
+            elif value.holder and not objects.base_of(type(value.thing)) and not within([change.path], paths):
+                holders = holders_of(change.path)
+                paths[change.path] = any(holder in changed and present.was_at_baseline(holder) for holder in holders)
         return paths
 
     def restore(

@@ -25,6 +25,7 @@ OF_PROCESS = (
     *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),
     *("torch.distributed", "torch._C._distributed"),  # the engine makes them anew when the members change
     *("logging.", "tqdm.", "rich.", "torch.utils.tensorboard", "tensorboard", "wandb.", "mlflow."),  # they only write
+    *("_csv.Writer", "_csv.writer", "csv.DictWriter", "psutil."),  # a writer of rows, and what measures the process
     *("torch.cuda.streams", "torch.Stream", "torch.Event", "torch.profiler", "torch._C._profiler"),
     *("pandas._libs.internals.BlockValuesRefs", "pandas._libs.index."),  # caches, which reading changes
 )

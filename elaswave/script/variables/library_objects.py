@@ -18,7 +18,7 @@ from elaswave.base.plugins import framework_table
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type
-from elaswave.script.variables.kinds import FRAMEWORKS, INERT, TRANSPARENT, has_native_state, is_named_in
+from elaswave.script.variables.kinds import FRAMEWORKS, INERT, OF_PROCESS, TRANSPARENT, has_native_state, is_named_in
 from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SYSTEM_RESOURCES, container_length
 from elaswave.state.states import IMMUTABLE_TYPES
 
@@ -156,6 +156,14 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
                 seen[id(part)] = part
                 queue.append(part)
     return Verdict.LARGE if is_large and verdict is Verdict.PLAIN else verdict
+
+
+def is_of_process(thing: Any, kept: Collection[int]) -> bool:
+    """Return whether an object serves its process and not the training: a file, a time, or what holds a resource."""
+    kind = type(thing)
+    if role_of(kind) is Role.RESOURCE or is_named_in((*OF_PROCESS, "datetime."), kind):
+        return True
+    return verdict_on(thing, kept) is Verdict.OF_PROCESS
 
 
 def _parts_of(holder: Any) -> list[Any]:

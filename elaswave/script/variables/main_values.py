@@ -9,12 +9,10 @@ The next main worker gets numbers, strings, lists, dicts, tensors and arrays, in
 script's own objects. Of a growing list, only the new entries are sent. If the main worker fails between the end of its
 work and the next step, the changes of that step are lost.
 
-The limits are 256 KB for a tensor, 1 MB for a step's changes, and 32 MB in all. Beyond them, the largest values start
-over after a failure. A warning names a value that is too large when it first changes. A variable to which each step
-binds a new tensor above 16 KB looks like a batch, and isn't sent; a script should change that tensor in place. A tensor
-on a GPU is sent a step later, so that no step waits for it; the next main worker names what is one step old. Some
-values are compared piece by piece, so their first change is found some steps later: an entry in the middle of more than
-1,024, an object in a long list, and a layer of a deep model.
+The limits are 256 KB for a tensor, 1 MB for a step's changes, 32 MB in all, and 16 KB for a tensor that each step binds
+anew. A tensor on a GPU is sent a step later, so that no step waits for it; the next main worker names what is one step
+old. Some values are compared piece by piece, so their first change is found some steps later: an entry in the middle of
+more than 1,024, an object in a long list, and a layer of a deep model.
 """
 
 import base64
@@ -33,7 +31,7 @@ from elaswave.errors import ProtocolError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.nodes import Node, Scan
 from elaswave.script.variables.capture.outbox import Outbox, copy_on_devices, limit_changes
-from elaswave.script.variables.capture.records import LEFT_OUT_MAX, Capture, Change, DeviceCopy, Staged, data_of
+from elaswave.script.variables.capture.records import Capture, Change, DeviceCopy, Staged, data_of
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.changes import format_paths
@@ -48,22 +46,13 @@ class MainValues:
     """Passes the variables that only the main worker changes to the other workers, for the next main worker.
 
     Args:
-        roots: modules and running functions, also those of libraries.
+        roots: returns the modules and running functions, also those of libraries.
         kept_ids: returns the ids of the objects whose contents all workers have.
-        tells: whether this is the worker that names what is too large.
     """
 
-    def __init__(self, roots: Callable[[], Roots], kept_ids: Callable[[], Collection[int]], *, tells: bool) -> None:
-        """Prepare to follow the variables that only the main worker changes; nothing is scanned yet.
-
-        Args:
-            roots: returns the modules and running functions that hold the variables.
-            kept_ids: returns the ids of the objects whose contents all workers have.
-            tells: whether this is the worker that warns of values that are too large.
-        """
+    def __init__(self, roots: Callable[[], Roots], kept_ids: Callable[[], Collection[int]]) -> None:
         self._script_roots = roots
         self._kept_ids = kept_ids
-        self._tells = tells
         self._watch = Watch(is_selective=True)
         self._held = weakref.WeakValueDictionary[str, Any]()  # the script's objects that only libraries hold
         self._callbacks: tuple[str, ...] = ()  # their addresses; they may know the main worker without asking
@@ -76,12 +65,16 @@ class MainValues:
         self._last_changed_early = set[str]()
         self._of_main = set[str]()  # paths that the main worker has changed, and this one hasn't
         self._outdated = set[str]()  # those of them whose last change is still on the main worker's device
-        self._unremarkable = set[str]()  # paths that need no warning of their size: warned of, or changed here, too
         self._on_device = OnDevice()
         self._report: dict[str, Any] = {}
         self._reported: Capture | None = None
         self._is_report_taken = False
         self._must_send_all = False
+
+    @property
+    def too_large(self) -> Mapping[str, bool]:
+        """The main worker's changed values that aren't passed on, each with whether it lasts; none on other workers."""
+        return self._outbox.left_out if self._is_main else {}
 
     def note_question(self, *, is_main: bool) -> None:
         """Note that the script asks whether this is the main worker; later changes may be the main worker's alone.
@@ -173,8 +166,6 @@ class MainValues:
         self._of_main -= changed
         if self._is_main:
             return
-        if len(self._unremarkable) < LEFT_OUT_MAX:
-            self._unremarkable.update(scan.too_large)
         records = self._outbox.committed.records
         containers = [path for path in changed if path in records and records[path].entries]
         if replaced := tuple(f"{path}[" for path in containers if not _is_same_dict(scan.nodes.get(path))):
@@ -296,10 +287,6 @@ class MainValues:
         self._of_main |= {path for path in changed if path in values.records or path in left_out} | (
             changed & self._outdated
         )
-        if self._tells and not self._is_main and (unnamed := (self._of_main & left_out) - self._unremarkable):
-            self._unremarkable |= unnamed
-            paths = format_paths(sorted(unnamed))
-            worker_log.warning(f"only the main worker changes {paths}: too large to pass to the next one; {REMEDY}")
 
     def state(self) -> dict[str, Any]:
         """Return the variables that only the main worker has changed, encoded for the `load` of a new worker.

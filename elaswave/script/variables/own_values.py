@@ -7,7 +7,7 @@ plain object, such as a meter, counts like one of the script's own. So do the lo
 that runs the loop, and the attributes of its trainer object.
 
 A replacement names a library's object that was not copied if its attributes have changed; a change within its state in
-C is not seen. A large module that only this rank has starts over with its counters.
+C is not seen.
 
 Most variables are compared whole, also all layers of the script's own modules. A replacement names those that are too
 large for that in one message; within a library's object, only if that has changed on a survivor. Writes through
@@ -16,9 +16,8 @@ survivor has also changed it, and no earlier change was found.
 
 These values are not copied:
 
-- A large value that lasts, such as averaged weights. The replacement gets the survivors' value, which is right if all
-  ranks have the same. This is logged.
-- A library's large module that only this rank has. It starts over, which is logged.
+- A large value that lasts, such as averaged weights. The replacement gets the survivors' value, so the job refuses one
+  that differs between the ranks when it first changes.
 - A large value of one step, such as the logits. If the worker failed after the backward pass, the replacement gets a
   placeholder, which is logged.
 - A library's object with an iterator, a lock, state in C, over 256 inner objects, or a dict of over 8,192 keys, and the

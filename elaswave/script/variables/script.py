@@ -10,12 +10,13 @@ import torch
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import module_of
 from elaswave.communicator.group import Group
-from elaswave.config import ScriptState
+from elaswave.config import Elasticity, ScriptState
 from elaswave.run.events import Recorder
 from elaswave.script.kept import KeptObjects, KeptValues
 from elaswave.script.variables import objects
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.iterators import position_of
+from elaswave.script.variables.losses import LargeValues, Suspects
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import (
     CONTAINERS,
@@ -48,24 +49,26 @@ class Script:
         moved_iterators: by id, the paths of iterators that such a script has advanced in code that was undone.
     """
 
-    def __init__(self, setting: ScriptState, changes: Changes, kept: KeptObjects, recorder: Recorder) -> None:
+    def __init__(self, settings: Elasticity, changes: Changes, kept: KeptObjects, recorder: Recorder) -> None:
         """Set up one training's access to the script's variables; nothing is read before its loop begins.
 
         Args:
-            setting: `elasticity.script_state`, which says whether the variables are read and set.
+            settings: say whether the variables are read and set, and which ones may be lost.
             changes: what the script has changed since its first loop, shared by all its trainings.
             kept: the objects given to `job.keep`, which are left out.
         """
-        self._is_off = setting.is_off
-        self.is_explicit = setting is ScriptState.EXPLICIT
+        self._is_off = settings.script_state.is_off
+        self.is_explicit = settings.script_state is ScriptState.EXPLICIT
         self.changes = changes
         self._kept = kept
         self._recorder = recorder
         self.loader: Any = None
         self._outer_roots = set[str]()
         self._held_by_framework = dict[str, Any]()
-        # Rank 1 gives the warnings, as the main worker can't tell which changes are its alone.
-        self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
+        self.main_values = MainValues(self._roots, self._kept_ids)
+        self.may_lose = settings.may_lose
+        self.large_values = LargeValues(lambda: changes.read(self._roots(), self._kept_ids()), self.may_lose)
+        self._irreversible = list[str]()  # paths that the last repeatable step has changed, too large to be set back
         self.own_values = OwnValues(self._roots, self._kept_ids, lambda: self._held_by_framework)
         self.is_batchwise = False
         self.shown_rows = set[int]()
@@ -148,6 +151,14 @@ class Script:
         if not self._is_off:
             self.main_values.note_question(is_main=is_main)
         return is_main
+
+    def suspects(self, *, is_rank: bool) -> Suspects | None:
+        """Return the values that are too large to copy, and that `large_values` has not reviewed yet.
+
+        `is_rank`: this worker is one rank of a framework's script.
+        """
+        of_rank = sorted(self.own_values.too_large) if is_rank else []
+        return self.large_values.report(Suspects(self.main_values.too_large, of_rank, self._irreversible))
 
     # -- code that runs twice ------------------------------------------------------------------------------------
 
@@ -296,13 +307,11 @@ class Script:
         """
         undo = self.undo_of_step
         self.undo_of_step = None
+        if undo is not None and self._kept.takes_sharded:
+            self._irreversible = undo.too_large()
         if is_offered_again and undo is not None:
             self._restore_snapshot(undo)
-            if paths := undo.too_large():
-                worker_log.warning(
-                    f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
-                )
-            if paths := undo.changed_library_objects():
+            if paths := [*undo.too_large(), *undo.changed_library_objects()]:
                 worker_log.warning(NOT_PUT_BACK.format(paths=format_paths(paths)))
 
     def find_iterators(self) -> None:

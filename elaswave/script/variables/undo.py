@@ -283,6 +283,11 @@ class Undo:
         changed = [reached.path for reached, outline in self._outlines if outline.differs_from(reached.thing)]
         return [*changed, *self._no_longer_copyable(Verdict.OPAQUE)]
 
+    def kinds(self) -> set[tuple[str, type]]:
+        """Return the path and the class of each object that is no container, to notice a new one cheaply."""
+        noted = (*self._objects, *(reached for reached, _ in self._outlines))
+        return {(reached.path, type(reached.thing)) for reached in noted if reached.entries is None}
+
     def too_large(self) -> list[str]:
         """Return the paths of the changed tensors that were too large to copy, which `put_back` leaves as they are."""
         return [

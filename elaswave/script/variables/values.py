@@ -109,6 +109,9 @@ class Values:
         before = self._baseline.digests
         return {path: value for path, value in self.by_path.items() if value.digest not in (UNKNOWN, before.get(path))}
 
+    def was_at_baseline(self, path: str) -> bool:
+        return path in self._baseline.digests
+
     def as_baseline(self) -> Baseline:
         """Return these values' digests, and weak references to the arrays, as the baseline for later changes."""
         things = [value.thing for value in self.by_path.values()]

@@ -3,7 +3,7 @@
 Every batch starts with the buffers of the last step. Then running statistics of batch norms become the mean over the
 step's batches, summed exactly; any other buffer takes its value from the first batch, as DistributedDataParallel takes
 it from rank 0, unless the script has given it a rule. Nothing tells a count from a position in a queue, so none is
-guessed.
+guessed: where a rank has several batches, a buffer that keeps changing without a rule is refused.
 
 Under a framework, batch norms keep the statistics of rank 0 instead, as with DDP; see `StatisticsOfFirstRank`.
 
@@ -21,6 +21,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.utils import parametrizations
+from torch.nn.utils.spectral_norm import SpectralNorm
 
 from elaswave.base.device_copies import PendingRead, copy_to_device
 from elaswave.errors import ConfigError
@@ -97,7 +99,8 @@ class Buffers:
 
     Attributes:
         statistics: the groups of buffers whose changes a step combines, by rule.
-        changing_without_rule: buffers that the first batch has changed in the last two passes; caches change once.
+        changing_without_rule: buffers that the first batch has changed in the last two passes, and that are no caches.
+        moved_statistics: the buffers of `statistics`, if the last pass has changed one of them.
     """
 
     def __init__(
@@ -124,6 +127,7 @@ class Buffers:
         refs = [(owner, name) for owner in owners for name in owner._buffers]
         in_norms = [ref for ref in refs if isinstance(ref[0], _NormBase)]
         self._rules = {ref: _rule_in_norm(ref, follows_first_rank=turn_of is not None) for ref in in_norms}
+        self._rules |= {ref: FIRST for ref in refs if _is_of_spectral_norm(ref)}
         self._rules |= rules_by_buffer(modules, rules)
         kinds = {MEAN: Statistics, SUM: Counts, FIRST_RANK: partial(StatisticsOfFirstRank, turn_of=turn_of)}
         self.statistics = [
@@ -136,6 +140,7 @@ class Buffers:
         self._cache_attributes = CacheAttributes(owner for owner, _ in self._refs)
         self._changed_by_first_batch: set[int] = set()  # indices into `_refs`, from the last pass
         self.changing_without_rule: list[BufferRef] = []
+        self.moved_statistics: list[BufferRef] = []
         self._tensors: list[torch.Tensor | None] = [None] * len(self._refs)
         self._start_values = list(self._tensors)
         self._versions = [0] * len(self._refs)
@@ -246,12 +251,14 @@ class Buffers:
             batches: the number of batches that `total` covers.
             first: what the step's first batch has left in the buffers that are no statistics.
         """
+        self.moved_statistics = [ref for statistics in self.statistics if total is not None for ref in statistics.refs]
         if total is not None:
             sizes = [statistics.total.numel() for statistics in self.statistics]
             parts = total.split([*sizes, *map(len, self._embeddings.row_counts)])
             for statistics, part in zip(self.statistics, parts, strict=False):
                 statistics.commit(part.view(2, -1), batches)  # the high and the low fixed-point parts
             self._embeddings.commit(parts[len(sizes) :])
+        changed = {index for index in first.buffers if index < len(self._refs) and not self._is_cache(index, first)}
         parameter_values = list[torch.Tensor]()
         for index, value in sorted(first.buffers.items()):
             if index < len(self._refs):
@@ -261,13 +268,15 @@ class Buffers:
             elif value is not None:
                 parameter_values.append(value)
         self._updated_parameters.commit(parameter_values)
-        changed_twice = [
-            self._refs[index]
-            for index in sorted(self._changed_by_first_batch & first.buffers.keys())
-            if index < len(self._refs)
-        ]
+        changed_twice = [self._refs[index] for index in sorted(self._changed_by_first_batch & changed)]
         self.changing_without_rule = [ref for ref in changed_twice if ref not in self._rules]
-        self._changed_by_first_batch = {*first.buffers}
+        self._changed_by_first_batch = changed
+
+    def _is_cache(self, index: int, first: FirstBatch) -> bool:
+        """Return whether the first batch has made a buffer anew: in another shape, or together with attributes."""
+        before = self._start_values[index]
+        after = first.buffers[index]
+        return before is None or after is None or before.shape != after.shape or bool(first.attributes[index])
 
     def add_digests(self, digests: Digests) -> None:
         """Add digests of all buffers as every batch finds them; `digest` combines the results."""
@@ -464,6 +473,13 @@ def _rule_in_norm(ref: BufferRef, *, follows_first_rank: bool) -> str:
         is_tracked = buffer is not None and ref[0]._buffers.get(COUNT) is not None
         return FIRST_RANK if is_tracked and ref[1] in RUNNING else FIRST
     return MEAN if buffer is not None and buffer.is_floating_point() else FIRST
+
+
+def _is_of_spectral_norm(ref: BufferRef) -> bool:
+    """Return whether a buffer is a vector of torch's power iteration, which depends on no batch."""
+    owner, name = ref
+    hooks = [hook for hook in owner._forward_pre_hooks.values() if isinstance(hook, SpectralNorm)]
+    return type(owner).__module__ == parametrizations.__name__ or any(name.startswith(hook.name) for hook in hooks)
 
 
 def _tensor_of(ref: BufferRef) -> torch.Tensor | None:

@@ -152,8 +152,11 @@ def start_training(loop: "Loop") -> int:
     )
     loop.checkpointing.loaded_state = state
     loop.status.is_initial_worker = True
+    seeds = loop.boundaries.entry.own_seeds
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
-        loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
+        seeds = [loop.cursor.script_seed, *seeds]
+    if seeds:
+        loop.move_to(loop.member.step, seed=key_of(training.seed, *seeds))
     if state is None:
         return loop.status.index
     if loop.status.has_skipped_epochs and state["loop"] != loop.status.first_index:

@@ -11,6 +11,7 @@ from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.losses import Loss, refuse
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.scales import coarse_sums_warning
 from elaswave.state.placeholders import is_sharded
@@ -21,11 +22,15 @@ UNEVEN_LANES = (
     "repeated before those of longer ones have come once, so the training may skip some. Give all lanes equally "
     "many samples, or leave out steps= and write one loop for each pass; see docs/loop.md#streams"
 )
-BUFFERS_OF_FIRST = "broadcast_buffers=False has no effect: after each step, every rank has the buffers of rank 0"
-ONE_OF_ACCUMULATED = (
-    "forward() changes the buffer {} in every batch, but a step keeps only the change by the first of rank 0's "
-    "accumulated batches. If that matters, don't accumulate"
+BUFFERS_OF_FIRST = Loss(
+    "the script has set broadcast_buffers=False, but after each step every rank gets rank 0's {}",
+    "Leave that option out",
 )
+ONE_OF_SEVERAL = Loss(
+    "forward() changes the buffers {} in every batch, but a step would keep only the change by its first batch",
+    'Say how to combine the batches: job.keep(model, buffers={"NAME": "mean"}), or "sum" for a count, or "first"',
+)
+ONE_OF_ACCUMULATED = ONE_OF_SEVERAL._replace(remedy="Don't accumulate gradients")
 
 
 class Hints:
@@ -93,19 +98,16 @@ class Hints:
             )
             self.tell("idle", text)
 
-    def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int, ranks: int) -> None:
-        """Warn of buffers that every forward pass changes, if a step keeps fewer of these changes than DDP would."""
+    def refuse_lost_buffers(self, buffers: Buffers, num_batches: int, ranks: int) -> None:
+        """Refuse buffers that every forward pass changes, if a step keeps fewer of these changes than DDP would."""
         refs = buffers.changing_without_rule
-        if self.expects_own_buffers and ranks > 1 and (refs or buffers.statistics):
-            self.tell_any_script("broadcast", BUFFERS_OF_FIRST)
-        if refs and num_batches > ranks and self.notices.is_due("buffers") and self._status.is_main:
-            names = [self._kept.name_of_buffer(ref) for ref in refs]
-            text = (
-                f"forward() changes the buffers {format_paths(names)} in every batch, and a step keeps only what the "
-                f"first of its {num_batches} batches has left there. Say how to combine the batches: "
-                f'job.keep(model, buffers={{"{names[0]}": "mean"}}), or "sum" for a count, or "first"'
-            )
-            self.tell_any_script("buffers", text if self._is_for_script else ONE_OF_ACCUMULATED.format(names[0]))
+        name_of = self._kept.name_of_buffer
+        may_lose = self._script.may_lose
+        if self.expects_own_buffers and ranks > 1:
+            refuse(BUFFERS_OF_FIRST, map(name_of, (*refs, *buffers.moved_statistics)), may_lose)
+        if num_batches > ranks:
+            loss = ONE_OF_SEVERAL if self._is_for_script else ONE_OF_ACCUMULATED
+            refuse(loss, map(name_of, refs), may_lose)
 
     def tell_of_nonfinite_weights(self, step: int) -> None:
         """Warn if a weight is NaN or infinite after a step whose loss or gradients were not finite.

@@ -65,6 +65,7 @@ class BoundaryReport(NamedTuple):
     sharded_variables: Any
     has_evaluated: Any
     main_values: Any
+    large_values: Any
     steering_finding: Any
     advances_iterators: Any
 
@@ -273,6 +274,7 @@ class Boundaries:
         # In a repeated step, the variables are put forward after that step.
         has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
+        has_peers = len(workers.ids) > 1
         awaits_main = main_tasks.awaits_successor(loop)
         needs_ranks = awaits_main or loop.ranks.sharded.size
         is_hurried = loop.engine.is_repeating_step and not needs_ranks
@@ -287,6 +289,7 @@ class Boundaries:
             sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
             has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
             main_values=loop.status.main_id == workers.own_id and changed_values,
+            large_values=loop.script.suspects(is_rank=snapshots is not None) if has_peers and has_own_values else None,
             steering_finding=loop.ranks.steering.finding,
             advances_iterators=loop.ranks.advances_iterators,
         )
@@ -301,6 +304,7 @@ class Boundaries:
         if any(of_all.lacks_values):
             self.admission.pass_values(of_all.lacks_values)
             self.admission.lacks_values = False
+        loop.script.large_values.review(of_all.large_values, partial(workers.gather, "compares large variables"))
         if has_own_values:
             loop.ranks.sharded.review(of_all.sharded_variables)
         loop.checks.rechecks.is_hurried = any(of_all.is_hurried)

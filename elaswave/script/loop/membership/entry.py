@@ -19,7 +19,7 @@ from elaswave.launch.worker.status import this_worker
 from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, LoopRequest
-from elaswave.script.data.generators import script_variables
+from elaswave.script.data.generators import script_variables, seeds_in
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import generators_of
@@ -56,6 +56,7 @@ class LoopEntry:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
+        self.own_seeds = list[int]()  # of the script's own generators, when its first loop began
 
     def open(self, loader: Any, request: LoopRequest) -> Position | None:
         """Set up a new loop over a loader: its index, batches, buffers, random generators and epochs.
@@ -78,7 +79,9 @@ class LoopEntry:
         position = bookmark.read(loader)
         if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
             loop.status.first_index = position["loop"]
+        variables = {"kept": loop.kept.given} if loop.script.is_explicit else script_variables()
         if loop.status.index < 0:
+            self.own_seeds = seeds_in({"modules": loop.kept.modules, "loader": loader, **variables})
             loop.status.cursor = replace(
                 loop.cursor, seed=loop.member.config.training.seed, script_seed=torch.initial_seed()
             )
@@ -99,7 +102,6 @@ class LoopEntry:
         loop.kept.begin_loop()
         loop.ranks.begin_loop(loop.status.kind.for_loader(loader))
         loop.generators.of_attributes = list(generators_of([*loop.kept.modules, loader.dataset]))
-        variables = {"kept": loop.kept.given} if loop.script.is_explicit else script_variables()
         loop.generators.find({"modules": loop.kept.modules, **variables}, loop.generators.of_attributes)
         self._first_epoch_size = loop.data.batches.size(request.first_epoch)
         loop.data.epochs = request.epochs_after(loop.member.step, self._first_epoch_size)

@@ -24,7 +24,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.clock import Deadline
 from elaswave.base.device_copies import PendingRead, finish_reads
 from elaswave.base.files import write_file
-from elaswave.base.log import Notices, worker_log
+from elaswave.base.log import worker_log
 from elaswave.core.member import Member
 from elaswave.core.waiting import POLL_S
 from elaswave.script.kept import KeptObjects
@@ -48,10 +48,6 @@ DELETED_PATHS_MAX = 1 << 16  # that are remembered as differing, as a script may
 RESULT_BYTES = 64  # what a small value counts as
 NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
 LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
-TOO_LARGE = (
-    "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
-    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/replacements.md"
-)
 COMPARED_IN_PART = (
     "nothing is lost if the script only reads or extends these variables: {paths}. They are too large to be compared "
     "whole in every step, so rank {rank} may lack other recent changes; see docs/replacements.md#a-ranks-own-variables"
@@ -150,7 +146,6 @@ class RankSnapshots:
         self._rows: Sequence[Row] = ()  # of the safe point
         self._before_update: Capture | None = None
         self._samples = VariableSamples()
-        self._notices = Notices()
 
     def begin_loop(self) -> None:
         """Start to track the script's variables for a loop, and look for schedulers again if more objects are kept."""
@@ -275,7 +270,6 @@ class RankSnapshots:
         self._results_bytes = 0
         self.norms = []
         self.schedules.note()
-        self._warn_of_too_large(self._own.committed.left_out)
 
     def _forget_deleted(self, changed: Iterable[str]) -> None:
         """Note which of these differing paths no rank has any more, and forget the oldest such beyond a bound.
@@ -290,12 +284,6 @@ class RankSnapshots:
         while len(self._deleted_paths) > DELETED_PATHS_MAX:
             oldest, _ = self._deleted_paths.popitem(last=False)
             self.differing.discard(oldest)
-
-    def _warn_of_too_large(self, paths: Collection[str]) -> None:
-        """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
-        untold = sorted(filter(self._notices.claim, self._own.too_large.intersection(paths)))
-        if untold and self._status.is_main:
-            worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
 
     def note_result(self, result: Any) -> None:
         """Log a collective's result for a replacement. The whole log is dropped beyond `RESULTS_BYTES_MAX`."""

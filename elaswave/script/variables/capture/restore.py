@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from elaswave.base import heap
 from elaswave.errors import ElasWaveError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.leaves import Array
@@ -422,11 +423,9 @@ def _named(module: str, name: str) -> Any:
 @lru_cache(maxsize=16)
 def _local_class(module: str, name: str) -> type:
     """Find a class that is defined in a function, by searching all subclasses of `object`."""
-    kinds: list[type] = [object]
-    while kinds:
-        if name_of_class(kind := kinds.pop()) == (module, name):
+    for kind in heap.with_subclasses([object]):
+        if name_of_class(kind) == (module, name):
             return kind
-        kinds += type.__subclasses__(kind)
     raise NotRestorableError
 
 

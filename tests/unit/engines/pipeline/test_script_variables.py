@@ -1,10 +1,17 @@
 """A pipeline's script in one process: what a resumed run has of its variables, and what it is told."""
 
+import csv
 import itertools
+import logging
+import re
+import time
+from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 import torch
+from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -13,6 +20,7 @@ from elaswave.engines.pipeline_script.body import VARIABLES_FILE
 from elaswave.engines.pipeline_script.progress import Progress, choose_source, why_restart
 from elaswave.errors import ConfigError
 
+tqdm = Lazy("tqdm")
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 
 
@@ -79,20 +87,64 @@ def test_a_checkpoint_without_variables_resumes(tmp_path):
     assert (steps, before) == ([7, 8], whole[1][6:])
 
 
-def test_what_a_failure_would_cost_is_named_once_before_any(tmp_path, capfd):
-    def more(job, held):
-        next(held["iterator"])
-        if job.step == 3:
-            held["made"] = Patience()
+def makes_object(job, held):
+    if job.step == 5:
+        held["made"] = Patience()
 
-    script(tmp_path)
-    assert "replacements.md" not in capfd.readouterr().err
-    script(tmp_path, more=more)
-    told = [line for line in capfd.readouterr().err.splitlines() if "replacements.md" in line]
-    assert len(told) == 2, told
-    assert "would change" in told[0]
-    assert "held['iterator'] twice" in told[0]
-    assert "would lack" in told[1]
+
+def advances_iterator(job, held):
+    if job.step == 5:
+        next(held["iterator"])
+
+
+@pytest.mark.parametrize(
+    ("more", "told"),
+    [(makes_object, r"would lack .*held\['made'\]"), (advances_iterator, r"would change .*held\['iterator'\] twice")],
+)
+def test_what_a_failure_would_lose_is_refused_in_its_step_unless_the_user_gives_it_up(more, told, tmp_path):
+    with pytest.raises(ConfigError, match=told) as refusal:
+        script(tmp_path, more=more)
+    assert (tmp_path / "ran.txt").read_text().split()[-1] == "5"
+    name = re.search(r"\S*held", refusal.value.remedy)[0]
+    assert script(tmp_path, "--checkpoint.resume=auto", f'--elasticity.may_lose=["{name}"]', more=more)[1] == 8
+
+
+def test_an_object_in_a_new_variable_is_refused_once_a_later_step_changes_it(tmp_path):
+    settings = ["--training.steps=9", "--checkpoint.every_steps=9", f"--checkpoint.folder={tmp_path}"]
+    net = nn.Sequential(nn.Linear(2, 1))
+
+    def train():
+        with ew.join(ew.load_config(None, settings)) as job:
+            model = job.pipeline(net, TensorDataset(torch.ones(8, 2), torch.ones(8, 1)), loss=nn.MSELoss())
+            optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+            for attempt in job.attempts():
+                with attempt:
+                    model.forward_backward(attempt.micro_batches)
+                    optimizer.step()
+                    of_step = Patience()
+                    of_step.since_best = attempt.step
+                    if attempt.step == 3:
+                        lasting = Patience()
+                    if attempt.step == 6:
+                        lasting.since_best += 1
+
+    with pytest.raises(ConfigError, match=r"would lack \S*lasting\. "):
+        train()
+
+
+def test_what_only_serves_the_process_is_not_refused(tmp_path):
+    def more(job, held):
+        if job.step == 2:
+            log = files.enter_context((tmp_path / "log.csv").open("w"))
+            held.update(log=log, rows=csv.writer(log), table=csv.DictWriter(log, ["step"]), bar=tqdm.tqdm(file=log))
+            held.update(logger=logging.getLogger("script"), path=tmp_path / "out", history=[])
+        if job.step >= 2:
+            held["rows"].writerow([job.step])
+            held["bar"].update()
+            held["history"].append({"at": datetime.now(UTC), "seconds": time.perf_counter()})
+
+    with ExitStack() as files:
+        assert script(tmp_path, more=more)[1] == 8
 
 
 @pytest.mark.parametrize(

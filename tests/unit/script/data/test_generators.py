@@ -138,6 +138,28 @@ def test_batches_leave_no_trace_in_what_the_script_draws_between_the_steps():
     assert len({*within, *between}) == len(within) + 2
 
 
+@pytest.mark.parametrize(
+    ("make", "draw"),
+    [
+        (lambda seed: torch.Generator().manual_seed(seed), lambda noise: torch.rand((), generator=noise).item()),
+        *(
+            (make, lambda noise: noise.random())
+            for make in (random.Random, np.random.default_rng, np.random.RandomState)
+        ),
+    ],
+    ids=["torch", "Python", "numpy", "RandomState"],
+)
+def test_the_seed_of_an_own_generator_decides_its_numbers(make, draw):
+    def drawn(seed):
+        torch.manual_seed(0)
+        noise, _unseeded = make(seed), (np.random.default_rng(), np.random.RandomState(), random.Random())
+        with joined(nn.Linear(1, 1)) as job:
+            return [draw(noise) for step in job.steps(DataLoader(range(2))) for _ in step]
+
+    assert drawn(1) == drawn(1)
+    assert not {*drawn(1)} & {*drawn(2)}
+
+
 def test_the_search_runs_no_code_of_the_script_and_passes_over_long_lists_of_samples():
     class Guarded:
         def __getattribute__(self, name):

@@ -1,27 +1,34 @@
-"""A framework's script is told if its buffers differ from DDP's, and only then."""
+"""A framework's script is refused if its buffers would differ from DDP's, and only then."""
 
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 from torch import nn
 
+from elaswave.errors import ConfigError
 from elaswave.script.loop.buffers.buffers import Buffers
-from elaswave.script.loop.checks.hints import BUFFERS_OF_FIRST, ONE_OF_ACCUMULATED, Hints
+from elaswave.script.loop.checks.hints import Hints
 
 
 @pytest.mark.parametrize(
-    ("model", "changes", "batches", "told"),
+    ("changes", "broadcasts", "batches", "may_lose", "told"),
     [
-        (nn.Linear(1, 1), False, 4, []),
-        (nn.BatchNorm1d(1), False, 4, [BUFFERS_OF_FIRST]),
-        (nn.Linear(1, 1), True, 2, [BUFFERS_OF_FIRST]),
-        (nn.Linear(1, 1), True, 4, [BUFFERS_OF_FIRST, ONE_OF_ACCUMULATED.format("queue")]),
+        (None, False, 4, (), None),
+        ("moved_statistics", False, 2, (), "broadcast_buffers=False.*rank 0's queue"),
+        ("moved_statistics", True, 4, (), None),
+        ("changing_without_rule", False, 2, (), "broadcast_buffers=False"),
+        ("changing_without_rule", True, 2, (), None),
+        ("changing_without_rule", True, 4, (), "queue in every batch.*Don't accumulate"),
+        ("changing_without_rule", False, 4, ("queue",), None),
     ],
 )
-def test_two_ranks_that_broadcast_no_buffers(model, changes, batches, told):
-    hints = Hints(mock.Mock(name_of_buffer=lambda ref: ref[1]), mock.Mock(), mock.Mock())
-    vars(hints).update(expects_own_buffers=True, _is_for_script=False, notices=mock.Mock())
+def test_the_buffers_of_two_ranks(changes, broadcasts, batches, may_lose, told):
+    model = nn.BatchNorm1d(1)
+    hints = Hints(mock.Mock(name_of_buffer=lambda ref: ref[1]), mock.Mock(may_lose=may_lose), mock.Mock())
+    vars(hints).update(expects_own_buffers=not broadcasts, _is_for_script=False)
     buffers = Buffers([model], [], {})
-    buffers.changing_without_rule = [(model, "queue")] * changes
-    hints.tell_of_changing_buffers(buffers, batches, ranks=2)
-    assert [call.args[1] for call in hints.notices.tell.call_args_list] == told
+    if changes:
+        setattr(buffers, changes, [(model, "queue")])
+    with pytest.raises(ConfigError, match=told) if told else nullcontext():
+        hints.refuse_lost_buffers(buffers, batches, ranks=2)

@@ -1,5 +1,6 @@
 """Where a loop can't do what plain torch would, it is refused, or told so once; and the remedy works."""
 
+import copy
 from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
@@ -96,12 +97,25 @@ def centered(rules):
     return round(model.center.item(), 2), model.seen.item()
 
 
-def test_buffers_follow_their_rules_and_are_named_without(capsys):
-    assert centered({}) == (3.5, 160)
-    assert capsys.readouterr().err.count("forward() changes the buffers center, seen in every batch") == 1
+def test_buffers_follow_their_rules_and_are_refused_without(capsys):
+    with pytest.raises(ConfigError, match=r"forward\(\) changes the buffers center, seen in every batch"):
+        centered({})
+    capsys.readouterr()
     assert centered({"center": "mean", "seen": "sum"}) == (15.5, 640)
     assert centered({"*": "first"}) == (3.5, 160)
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("norm", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
+def test_a_spectral_norm_needs_no_rule_and_iterates_once_in_a_step(norm):
+    model = norm(nn.Linear(8, 8))
+    alone = copy.deepcopy(model)
+    with joined(model) as job:
+        for step in job.steps(DataLoader(torch.ones(12, 8)), batches_per_step=4):
+            for x in step:
+                model(x).mean().backward()
+            alone(torch.ones(8))
+    torch.testing.assert_close([*model.buffers()], [*alone.buffers()])
 
 
 @pytest.mark.parametrize(

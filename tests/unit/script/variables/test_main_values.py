@@ -26,7 +26,7 @@ class Worker:
         self.rank = rank
         self.script = ModuleType("script")
         vars(self.script).update(variables())
-        self.values = MainValues(lambda: {"": self.script}, set, tells=rank == 1)
+        self.values = MainValues(lambda: {"": self.script}, set)
 
 
 class Workers:
@@ -182,17 +182,17 @@ def test_no_tensor_is_read_in_a_way_that_replays_note(monkeypatch):
 
 
 def test_a_script_that_never_asks_is_never_read():
-    values = MainValues(pytest.fail, pytest.fail, tells=True)
+    values = MainValues(pytest.fail, pytest.fail)
     values.begin_step()
     values.learn(values.report())
     values.load(values.state())
 
 
-def test_what_is_too_large_is_named_once_unless_all_change_it(capsys):
+def test_the_main_worker_knows_what_is_too_large_and_the_next_one_names_it(capsys):
     workers = Workers(lambda: {"average": torch.zeros(100_000), "table": torch.zeros(100_000)})
     for _ in range(3):
         workers.step(lambda script: script.average.add_(1), after=lambda script, _: script.table.add_(1))
-    (line,) = capsys.readouterr().err.splitlines()
-    assert "only the main worker changes average: too large" in line
+    assert workers.all[0].values.too_large == {"average": True, "table": True}
+    assert not workers.all[1].values.too_large
     workers.take_over()
     assert "lacks the last one's average;" in capsys.readouterr().err

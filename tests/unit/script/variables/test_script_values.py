@@ -21,7 +21,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from elaswave.config import ScriptState
+from elaswave.config import Elasticity, ScriptState
 from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 from elaswave.script.kept import KeptObjects
@@ -279,7 +279,7 @@ def test_a_wrapper_of_a_kept_optimizer_is_read_only_if_it_adds_to_the_state():
     kept, inner, other = KeptObjects(), *(torch.optim.Adam(nn.Linear(1, 1).parameters()) for _ in range(2))
     kept.add(inner)
     held = SimpleNamespace(plain=Wrapper(inner), counting=Wrapper(inner, count=1), of_other=Wrapper(other))
-    script = Script(ScriptState.SHARE, Changes(ScriptState.SHARE), kept, Recorder())
+    script = Script(Elasticity(), Changes(ScriptState.SHARE), kept, Recorder())
     values = Values({"": held}, script._kept_ids()).by_path
     assert [name for name in vars(held) if values[name].digest != UNKNOWN] == ["counting", "of_other"]
 
