@@ -53,7 +53,7 @@ class _ModuleOfWrapper:
     def __get__(self, model: Any, _: type | None = None) -> Any:
         """Return a prepared model itself where code reads `model.module`, but not for `hasattr` or `getattr`.
 
-        A real submodule of that name wins. If the script reads that one, it falls back or gets a warning, as under DDP
+        A real submodule of that name wins. If the script reads that one, it is refused, as under DDP
         it would have got the whole model.
         """
         if model is None:
@@ -68,7 +68,7 @@ class _ModuleOfWrapper:
             return model
         if submodule is not None and is_user_code(frame.f_code.co_filename) and not _is_method(frame, type(model)):
             place = f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-            launched.fall_back_or_warn(NotElastic("model.module", place, *AMBIGUOUS), is_resumed=False)
+            raise NotElastic("model.module", place, *AMBIGUOUS)
         raise AttributeError(NAME)
 
 

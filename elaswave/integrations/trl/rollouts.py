@@ -73,8 +73,8 @@ ALONE_IN_BATCHES = (
     "world size of 1; see docs/transformers.md#how-generation-works"
 )
 LATE_HOOKS = (
-    "on_substep_end runs behind all batches of a step, as the data has no length, or the run has begun with several "
-    "substeps in a batch; see docs/transformers.md#how-generation-works"
+    "would run behind all batches of a step, as the data has no length, or the run has begun without that hook",
+    "use on_pre_optimizer_step",
 )
 OTHER_SIZES_ADVICE = (
     "so prompts may be left out or come again; if the run began with N workers and generation_batch_size, start it "
@@ -216,10 +216,9 @@ class Rollouts(TrainerSteps):
         self._earlier_metrics = {name: list(values) for name, values in lists.items()}
         take_metrics(lists)
         if self.substeps_in(step) > 1 and has_hook(trainer, "on_substep_end"):
-            if self.micro_steps == 1:
-                self._runtime.pause_between_rounds(step)
-            else:
-                role.tell(LATE_HOOKS)
+            if self.micro_steps != 1:
+                raise NotElastic("a callback", "on_substep_end", *LATE_HOOKS)
+            self._runtime.pause_between_rounds(step)
         for inputs in step:
             if self._runtime.is_pause(inputs):
                 yield

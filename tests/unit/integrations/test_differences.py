@@ -27,6 +27,10 @@ def differences(monkeypatch):
         yield named
 
 
+def refused(words, is_refused):
+    return pytest.raises(ConfigError, match=words) if is_refused else nullcontext()
+
+
 @pytest.mark.parametrize(
     ("ask", "is_named"),
     [
@@ -35,15 +39,19 @@ def differences(monkeypatch):
         (lambda loader: f"{len(loader)} batches", False),
     ],
 )
-def test_an_early_length_of_an_evaluation_is_named_before_the_first_step(ask, is_named, differences):
+def test_an_early_length_of_an_evaluation_is_refused_before_the_first_step(ask, is_named, differences):
     accelerator = elastic_accelerate.Accelerator(cpu=True)
     model = nn.Linear(1, 1)
     loaders = DataLoader(torch.ones(2, 1)), DataLoader(range(8))
     model, optimizer, training, evaluation = accelerator.prepare(model, torch.optim.SGD(model.parameters()), *loaders)
     assert len(training) == 1
     ask(evaluation)
+    if is_named:
+        with pytest.raises(ConfigError, match=r"at test_differences\.py:"):
+            list(training)
+        accelerator.end_training()
+        return
     for x in training:
-        assert ["at test_differences.py:" in text for text in differences] == [True] * is_named
         accelerator.backward(model(x).mean())
         optimizer.step()
     model.eval()
@@ -89,7 +97,7 @@ def test_a_state_is_loaded_after_a_loop_and_not_within(differences, tmp_path):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("change", ["weights", "data", "batch"])
-def test_a_hook_whose_change_a_smaller_job_would_miss_is_named(change, accumulate, differences):
+def test_a_hook_whose_change_a_smaller_job_would_miss_is_refused_there(change, accumulate, differences):
     class Changing(lightning.Callback):
         def on_train_batch_start(self, trainer, module, batch, index):
             if change == "batch":
@@ -101,9 +109,9 @@ def test_a_hook_whose_change_a_smaller_job_would_miss_is_named(change, accumulat
 
     options = {"logger": False, "enable_checkpointing": False, "accumulate_grad_batches": accumulate}
     trainer = lightning.Trainer(strategy=elastic_lightning.NAME, max_steps=1, callbacks=Changing(), **options)
-    trainer.fit(Lazy("lightning.pytorch.demos.boring_classes").BoringModel())
     words = "changes its batch" if change == "batch" else "changes the module's weights"
-    assert [words in text for text in {*differences}] == [True] * (accumulate > 1 or change == "batch")
+    with refused(words, accumulate > 1 or change == "batch"):
+        trainer.fit(Lazy("lightning.pytorch.demos.boring_classes").BoringModel())
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_a_loss_sees_what_the_hook_behind_the_last_substep_has_changed(kind, ser
 
 
 @pytest.mark.parametrize("begins_with_hook", [False, True])
-def test_a_resumed_run_keeps_its_batches_and_tells_what_differs(begins_with_hook, capfd, monkeypatch):
+def test_a_resumed_run_keeps_its_batches_or_refuses_a_hook_that_would_run_late(begins_with_hook, capfd, monkeypatch):
     class Idle(script.TrainerCallback):
         def on_substep_end(self, *_, **__):
             pass
@@ -158,11 +158,13 @@ def test_a_resumed_run_keeps_its_batches_and_tells_what_differs(begins_with_hook
     whole, resumed = (elastic(2, save_strategy="steps", save_steps=1, max_steps=2, output_dir="out") for _ in range(2))
     (whole if begins_with_hook else resumed).add_callback(Idle())
     whole.train()
-    resumed.train("out/checkpoint-1")
-    assert script.bits_of(resumed.model) == script.bits_of(whole.model)
-    lines = capfd.readouterr().err
-    assert ("on_substep_end runs behind all batches" in lines) != begins_with_hook
-    assert lines.count("computes each batch as a single process") == 1
+    if begins_with_hook:
+        resumed.train("out/checkpoint-1")
+        assert script.bits_of(resumed.model) == script.bits_of(whole.model)
+    else:
+        with pytest.raises(ConfigError, match="would run behind all batches"):
+            resumed.train("out/checkpoint-1")
+    assert capfd.readouterr().err.count("computes each batch as a single process") == 1
 
 
 def test_what_is_not_elastic_is_refused():

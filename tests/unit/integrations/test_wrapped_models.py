@@ -9,6 +9,7 @@ import torch
 from support.lazy import Lazy
 from torch import nn
 
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 
 elastic_accelerate, elastic_lightning, elastic_transformers = (
@@ -42,13 +43,6 @@ def accelerator(monkeypatch):
     accelerator.end_training()
 
 
-@pytest.fixture
-def differences(monkeypatch):
-    told = []
-    monkeypatch.setattr(launched, "fall_back_or_warn", lambda difference, **_: told.append(str(difference)))
-    return told
-
-
 def test_a_prepared_model_is_its_own_module(accelerator):
     plain = Net()
     model = accelerator.prepare(plain)
@@ -75,20 +69,18 @@ def test_other_models_of_the_class_have_no_module(accelerator):
             _ = other.module
 
 
-def test_a_submodule_of_that_name_stays_and_a_script_that_reads_it_is_told(accelerator, differences):
+def test_a_submodule_of_that_name_stays_and_a_script_that_reads_it_is_refused(accelerator):
     model = accelerator.prepare(Holder())
     (submodule,) = model.children()
     x = torch.ones(1)
     assert model(x) == torch.compile(model, backend="eager", fullgraph=True)(x) == submodule(x)
-    assert not differences
-    assert model.module is submodule
-    assert ["at test_wrapped_models.py:" in text for text in differences] == [True]
+    with pytest.raises(NotElastic, match=r"at test_wrapped_models\.py:"):
+        _ = model.module
 
 
-def test_a_frozen_model_would_not_be_wrapped(accelerator, differences):
+def test_a_frozen_model_would_not_be_wrapped(accelerator):
     model = accelerator.prepare(Holder().requires_grad_(False))
     assert isinstance(model.module, nn.Linear)
-    assert not differences
 
 
 def test_the_trainer_passes_a_model_with_a_module(tmp_path):

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
@@ -96,8 +95,7 @@ class LoopChecks:
             reason = f"gradients can't add up over batches {where}"
             raise NotElastic("optimizer.step()", missing, reason, LET_ACCUMULATE.format(backward=self._backward_name))
         if loop.carried_gradients.are_edited():
-            difference = NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS)
-            launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
+            raise NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS)
 
     def take_back_gradients(self, step: Step) -> None:
         """Remove the accumulated gradients that were exposed in `.grad` between two batches of a step.

@@ -187,7 +187,7 @@ class Loader:
             return self._outputs.is_last_batch
 
     def check_early_lengths(self, *, evaluates: bool) -> None:
-        """Fall back or warn if the script has called `len` before the first loop, and a loop gets another length.
+        """Raise NotElastic if the script has called `len` before the first loop, and a loop gets another length.
 
         A script that divides an evaluation's sum by one worker's share gets too large a mean. If the length is right
         while all ranks have workers, the loop is only kept from shrinking. `evaluates` says which kind of loop to
@@ -198,11 +198,10 @@ class Loader:
             lengths = {"rounds": self._length(evaluates=False), "batches": batches}
             if told != lengths["batches" if evaluates else "rounds"]:
                 difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths), ASK_LATER)
-                if self._will_be_divided(told):
-                    loop = loop_for_kept_models(self._training.job)
-                    loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or difference
-                else:
-                    launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
+                if not self._will_be_divided(told):
+                    raise difference
+                loop = loop_for_kept_models(self._training.job)
+                loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or difference
 
     def _will_be_divided(self, length: int) -> bool:
         """Return whether this rank's shard of an evaluation has `length` batches, while every rank has a worker."""
