@@ -36,6 +36,7 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
 
     `say` prints a line.
     """
+    sources.check_untrained(config)
     for source in sources.file_sources(config):
         if not _is_slow(config, source):
             sources.open_source(config, source, log.warning)

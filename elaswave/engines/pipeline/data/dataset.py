@@ -13,7 +13,8 @@ optional:
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Protocol
@@ -32,6 +33,7 @@ from elaswave.engines.pipeline.data.held_out import Subset, hold_out
 from elaswave.engines.pipeline.data.microbatch import Order, SampleIds, permute
 from elaswave.engines.pipeline.data.sources import (
     check_size,
+    check_untrained,
     check_vocabulary,
     digest_of,
     document_end,
@@ -230,6 +232,7 @@ def build_dataset(config: Config) -> Dataset:
 def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, Dataset]]:
     """Open a config's data; returns the samples to train on, and the held-out sets by name."""
     config = complete(config)
+    check_untrained(config)
     tasks = tasks_of(config.data)
     opened = {
         source: _open(config, source, number, tell) for number, task in enumerate(tasks.values()) for source in task
@@ -243,7 +246,7 @@ def split_data(config: Config, tell: Tell = ignore) -> tuple[Dataset, dict[str, 
 
     trained, held_out = _take_held_out(config, opened)
     joined = [(step, with_batches(_blended(task, trained), task[0])) for step, task in tasks.items()]
-    named = {_name_of(config, source, held_out): with_batches(samples, source) for source, samples in held_out.items()}
+    named = {name: with_batches(held_out[source], source) for source, name in _names_of(config, held_out)}
     return TaskSequence(joined) if config.data.switches else joined[0][1], named
 
 
@@ -269,16 +272,19 @@ def _blended(task: Sequence[Source], datasets: Mapping[Source, Dataset]) -> Data
     return Blend([datasets[source] for source in task], [source.weight or 0 for source in task])
 
 
-def _name_of(config: Config, source: Source, held_out: Collection[Source]) -> str:
-    """Return the name under which the results on a source's held-out samples are reported."""
-    name = Path(source.path).name or source.kind
-    numbers = [number for number, task in enumerate(tasks_of(config.data).values(), 1) if source in task]
-    is_alone_in_task = source.weight is None and not source.is_held_out
-    if not is_alone_in_task and sum(Path(other.path).name == name for other in held_out) > 1:
-        name = source.path  # such as `*.bin` in several folders
-    if source.is_held_out:
-        return f"{name} ({config.data.held_out_split})" if config.data.held_out_split else name
-    return f"task {numbers[0]} ({name})" if config.data.switches else name
+def _names_of(config: Config, held_out: Collection[Source]) -> Iterator[tuple[Source, str]]:
+    """Yield each source with the name under which the results on its held-out samples are reported."""
+    numbers = {source: number for number, task in enumerate(tasks_of(config.data).values(), 1) for source in task}
+    uses = Counter(Path(source.path).name for source in held_out)
+    for source in held_out:
+        name = Path(source.path).name or source.kind
+        is_alone_in_task = source.weight is None and not source.is_held_out
+        if not is_alone_in_task and uses[name] > 1:
+            name = source.path  # such as `*.bin` in several folders
+        if source.is_held_out:
+            yield source, f"{name} ({config.data.held_out_split})" if config.data.held_out_split else name
+        else:
+            yield source, f"task {numbers[source]} ({name})" if config.data.switches else name
 
 
 def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:

@@ -2,7 +2,7 @@
 
 import contextlib
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +11,7 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.config import FILE_SOURCES, Config
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import Source
-from elaswave.engines.pipeline.data.files import EVERY_SPLIT, TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.token_cache import Rows
 from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.data.tokens import Tokens, open_tokens
@@ -59,8 +59,6 @@ def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
     length = config.model.sequence_length
     with naming(source):
         tokens = open_tokens(source.kind, path, data, split=split, model_folder=_folder_of(config), tell=tell_of_source)
-        if source.is_held_out:
-            _check_untrained(config, source, files_of(source.kind, path, split, ignore))
     if isinstance(tokens, Rows):
         if data.document_masking:
             why = f"leave it out: each row of {source.path} is a sample of its own, and sees no other"
@@ -112,18 +110,26 @@ def _tokenizer_file(config: Config) -> str:
     return str(hub.tokenizer_of(config.model))
 
 
-def _check_untrained(config: Config, held_out: Source, files: Sequence[Path]) -> None:
+def check_untrained(config: Config) -> None:
     """Raise ConfigError if one of the files of a held-out source is trained, too."""
-    resolved = {file.resolve() for file in files}
-    names = {file.name for file in (*files, *resolved)}  # resolving thousands of shards would take long
+    held_out = {file: source for source in held_out_sources(config) for file in _files_in(config, source)}
+    if not held_out:
+        return
+    by_real_path = {file.resolve(): source for file, source in held_out.items()}
+    names = {file.name for file in (*held_out, *by_real_path)}  # resolving thousands of shards would take long
     for source in trained_sources(config):
-        if source.kind not in FILE_SOURCES:
-            continue
-        path = path_or_bundled(source.path)
-        trained = files_of(source.kind, path, EVERY_SPLIT if config.data.legacy else TRAIN, ignore)
-        if both := [file for file in trained if file.name in names and file.resolve() in resolved]:
-            why = f"{both[0]} would be held out, but {source.key} trains it; name other files in one of them"
-            raise ConfigError(held_out.key, held_out.path, why)
+        for file in _files_in(config, source):
+            if file.name in names and (other := by_real_path.get(file.resolve())):
+                why = f"{file} would be held out, but {source.key} trains it; name other files in one of them"
+                raise ConfigError(other.key, other.path, why)
+
+
+def _files_in(config: Config, source: Source) -> list[Path]:
+    if source.kind not in FILE_SOURCES:
+        return []
+    split = config.data.held_out_split if source.is_held_out else TRAIN
+    with naming(source):
+        return files_of(source.kind, path_or_bundled(source.path), split, ignore)
 
 
 def _fitted(rows: Rows, sequence_length: int, tell: Tell) -> Rows:
@@ -164,7 +170,8 @@ def check_size(config: Config, source: Source, samples: int, size: str) -> None:
         remedy = f"one step needs training.train_batch_size = {needed}; use more data or a smaller batch"
     if samples < needed:
         raise ConfigError(key, value, f"has {size}; {remedy}")
-    if not held_out_sources(config) and config.data.held_out > samples - needed:
+    has_held_out_files = config.data.held_out_path or config.data.held_out_split
+    if not has_held_out_files and config.data.held_out > samples - needed:
         why = f"{value} has {size}, and one step needs {needed}; hold out at most {samples - needed}"
         raise ConfigError("data.held_out", config.data.held_out, why)
 

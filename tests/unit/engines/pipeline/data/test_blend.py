@@ -1,5 +1,7 @@
 """A blend has its weights in every stretch of a training, and reads each source in epochs of its own."""
 
+import cProfile
+import pstats
 from collections import Counter
 
 import numpy as np
@@ -84,3 +86,20 @@ def test_mistakes_are_named(data, told):
 def test_an_error_names_the_part(parts):
     with pytest.raises(ConfigError, match=r"data.blend.3.path = .*cannot be read"):
         opened(config_of("tokens", blend=parts(1, 1, 1, 1)))
+
+
+@pytest.mark.parametrize("held_out", [{"held_out": 1}, {"held_out_split": "val"}])
+def test_five_times_the_sources_take_five_times_the_work_to_open(tmp_path, held_out):
+    for number in range(100):
+        (tmp_path / str(number)).mkdir()
+        for split in ("train", "val"):
+            np.save(tmp_path / str(number) / f"{split}_0.npy", np.arange(20))
+
+    def calls_to_open(count: int) -> int:
+        blend = [{"path": str(tmp_path / str(number)), "weight": 1} for number in range(count)]
+        with cProfile.Profile() as profile:
+            assert len(opened(config_of("tokens", blend=blend, **held_out))[1]) == count
+        return pstats.Stats(profile).total_calls
+
+    _, few, many = map(calls_to_open, (2, 20, 100))  # the first one imports
+    assert many < 5.5 * few
