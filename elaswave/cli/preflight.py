@@ -13,6 +13,7 @@ from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.training import Source
+from elaswave.engines.pipeline import footprint
 from elaswave.engines.pipeline.data import files, sources, text_files
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.scheduler import check_stages
@@ -99,7 +100,7 @@ def check_device(config: Config) -> None:
 
 
 def check_model(config: Config) -> None:
-    """Raise ConfigError for an unknown model or optimizer, missing base weights, or more stages than layers."""
+    """Raise ConfigError for an unknown model or optimizer, missing base weights, or impossible sizes."""
     for key, name, built_in in (
         ("model.name", config.model.name, MODELS),
         ("optimizer.name", config.optimizer.name, OPTIMIZERS),
@@ -111,6 +112,7 @@ def check_model(config: Config) -> None:
     shape = shape_of(config.model)
     if shape is not None:
         check_stages(config.parallelism, len(shape.costs))
+    footprint.check_size(config, is_on_cpu=config.training.device == "cpu")  # for `auto`, workers check the rest
 
 
 def check_faults(path: str, config: Config, workers: int, agents: int, hosts: int) -> None:

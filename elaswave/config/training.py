@@ -14,6 +14,8 @@ BYTE_VOCABULARY = 256
 DEEPSPEED_MODEL_NAME = "deepspeed"
 LOOP_MODEL_NAME = "loop"
 """`model.name` in the run folder of a DeepSpeed engine, and of a training loop written by the user."""
+BLOCKS_MAX = 10_000
+Size = Annotated[int, Field(ge=1, lt=2**31)]
 
 
 class Model(Section):
@@ -27,15 +29,15 @@ class Model(Section):
     vocabulary and tokenizer follow from it."""
     revision: Annotated[str, Field(repr=False)] = ""  # see `Data.encoding`
     """Branch, tag or commit of a model on the Hub; empty: the newest. A training keeps its first commit."""
-    layers: PositiveInt = 4
+    layers: Annotated[int, Field(ge=1, le=BLOCKS_MAX)] = 4
     """Number of blocks."""
-    width: PositiveInt = 128
+    width: Size = 128
     """Width of the residual stream; a multiple of `heads`."""
     heads: PositiveInt = 4
     """Attention heads per block."""
-    sequence_length: PositiveInt = 128
+    sequence_length: Size = 128
     """Tokens, or pixels, per sample."""
-    vocabulary: Annotated[int, Field(ge=BYTE_VOCABULARY)] = BYTE_VOCABULARY
+    vocabulary: Annotated[int, Field(ge=BYTE_VOCABULARY, lt=2**31)] = BYTE_VOCABULARY
     """Number of token ids or grey values; bytes need 256. Leave it out for `transformers`."""
     dropout: Share = 0.1
     """Probability of zeroing an activation."""

@@ -3,13 +3,19 @@
 Built-in models have formulas, so that planning for them doesn't import torch. Others run on torch's fake tensors.
 """
 
+import resource
+
+from elaswave.base import limits
 from elaswave.config import Config
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
+from elaswave.errors import ConfigError
 
 ADAMW_STATE_BYTES = 12  # the master weight and two moments
 BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
 LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
+TRAINED_BYTES_MIN = 8  # of a weight and its gradient's sum, at each worker that holds it
+THREAD_FLOPS = 1e11  # about what a fast core reaches
 
 
 def footprint_of(config: Config) -> Footprint:
@@ -32,6 +38,46 @@ def footprint_of(config: Config) -> Footprint:
     else:
         layers = [LayerMemory()] * profile.num_layers
     return Footprint(profile=profile, layers=_with_loss(config, layers), state_bytes=_state_bytes(config))
+
+
+def check_size(config: Config, *, is_on_cpu: bool) -> None:
+    """Raise ConfigError for a built-in model that no number of workers like this one could train.
+
+    The bounds are low ones, so this refuses no job that fits. A worker with a GPU only builds each layer on the host.
+    """
+    profile = shape_of(config.model)
+    if profile is None:
+        return
+    model = config.model
+    sizes = ", ".join(f"{key} = {getattr(model, key)}" for key in ("layers", "width", "vocabulary", "sequence_length"))
+    is_transformer = model.name in ("gpt", "encoder")
+    needed = max(profile.unit_elements) * FLOAT_BYTES
+    if is_on_cpu:
+        held = max(*profile.unit_elements, sum(profile.unit_elements) // config.parallelism.stages)
+        layers = _with_loss(config, _transformer_layers(config)) if is_transformer else [LayerMemory()]
+        saved = [layer.saved for layer in layers]
+        of_stage = 0 if config.training.activation_checkpointing else sum(saved) // config.parallelism.stages
+        needed = held * TRAINED_BYTES_MIN + max(*saved, of_stage)
+    if needed > (available := _memory_of_process()):
+        why = f"a worker needs more than {needed / 2**30:,.1f} GiB of memory, and may have {available / 2**30:,.1f}"
+        raise ConfigError("model", sizes, f"{why}; use smaller sizes, more stages, or more memory")
+    timeout_s = config.elasticity.collective_timeout_s
+    if is_on_cpu and is_transformer and (pass_s := _micro_batch_flops(config) / THREAD_FLOPS) > timeout_s:
+        why = f"one micro-batch takes about {pass_s:,.0f} s on a CPU, and workers wait for {timeout_s:g}"
+        raise ConfigError("model", sizes, f"{why}; use smaller sizes or GPUs, or raise elasticity.collective_timeout_s")
+
+
+def _memory_of_process() -> int:
+    """Return the most memory that this process may have, in bytes."""
+    of_machine = (limits.memory_limit() or limits.physical_memory()) + limits.swap_space()
+    return min([of_machine, *filter(None, map(limits.soft_limit, (resource.RLIMIT_AS, resource.RLIMIT_DATA)))])
+
+
+def _micro_batch_flops(config: Config) -> float:
+    """Return the operations of each thread for a micro-batch of a built-in transformer, forward and backward."""
+    model = config.model
+    products = model.width * (model.layers * (12 * model.width + model.sequence_length) + model.vocabulary)
+    return 6 * products * model.sequence_length * config.training.micro_batch_size / config.training.threads
 
 
 def _state_bytes(config: Config) -> int:

@@ -1,16 +1,20 @@
 """What `elaswave plan` expects of layers is what they take when they compute."""
 
+import resource
+
 import pytest
 import torch
 import transformers
 from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from elaswave.base import limits
 from elaswave.config import from_mapping
 from elaswave.engines.pipeline.execution.layers import Layers
 from elaswave.engines.pipeline.execution.tracing import traced_layers
-from elaswave.engines.pipeline.footprint import footprint_of
+from elaswave.engines.pipeline.footprint import check_size, footprint_of
 from elaswave.engines.pipeline.models.build import build_model
+from elaswave.errors import ConfigError
 
 SIZES = {"vocab_size": 256, "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
 
@@ -56,3 +60,39 @@ def test_layers_that_take_no_tokens_are_sized_without_activations(capfd):
 )
 def test_the_state_is_that_of_the_optimizer(optimizer, state_bytes):
     assert footprint_of(from_mapping({"optimizer": optimizer})).state_bytes == state_bytes
+
+
+def check_on_a_host_of_a_terabyte(monkeypatch, model, *, addresses=None, is_on_cpu=True, **sections) -> None:
+    monkeypatch.setattr(limits, "memory_limit", lambda: 2**40)
+    monkeypatch.setattr(limits, "soft_limit", {resource.RLIMIT_AS: addresses}.get)
+    check_size(from_mapping({"model": model, **sections}), is_on_cpu=is_on_cpu)
+
+
+@pytest.mark.parametrize("addresses", [None, 2**32])
+@pytest.mark.parametrize(
+    "model",
+    [
+        {"width": 10**6},
+        {"width": 4 * 10**200},
+        {"vocabulary": 2 * 10**9},
+        {"layers": 10**6},
+        {"layers": 5000, "width": 4096},
+        {"sequence_length": 200_000},
+    ],
+)
+def test_an_absurd_size_is_refused_by_its_name(monkeypatch, model, addresses):
+    with pytest.raises(ConfigError, match=f"{min(model)} = "):
+        check_on_a_host_of_a_terabyte(monkeypatch, model, addresses=addresses)
+
+
+def test_a_limit_of_addresses_counts_as_one_of_memory(monkeypatch):
+    model = {"layers": 24, "width": 2048}
+    check_on_a_host_of_a_terabyte(monkeypatch, model)
+    check_on_a_host_of_a_terabyte(monkeypatch, model, addresses=2**32, parallelism={"stages": 8})
+    with pytest.raises(ConfigError, match=r"needs more than 9\.\d GiB of memory, and may have 4\.0"):
+        check_on_a_host_of_a_terabyte(monkeypatch, model, addresses=2**32)
+
+
+def test_the_host_of_a_gpu_needs_room_for_one_layer_only(monkeypatch):
+    model = {"layers": 80, "width": 8192, "sequence_length": 200_000}
+    check_on_a_host_of_a_terabyte(monkeypatch, model, addresses=2**33, is_on_cpu=False)
