@@ -47,7 +47,7 @@ def run(argv: Sequence[str]) -> int:
     state = run_state.status(over=is_over(run_state))
     if not arguments.live and state.is_ongoing:
         raise ConfigError("RUN", arguments.run, "is still running; check it after its end, or add --live")
-    reference = checker.digests(find_run(arguments.reference, arguments.runs)) if arguments.reference else None
+    reference = checker.Digests(find_run(arguments.reference, arguments.runs)) if arguments.reference else None
     if reference is not None and not reference:
         raise ConfigError("--reference", arguments.reference, "has committed no step; name a run that has finished")
     verdicts = checker.check(folder, reference=reference, over=not arguments.live)

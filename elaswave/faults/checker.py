@@ -1,11 +1,12 @@
 """Checks from its run folder alone that a run kept all promises; shares only the format of events with the job."""
 
+import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import accumulate, pairwise
+from itertools import accumulate, dropwhile, groupby, pairwise
 from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
@@ -46,9 +47,8 @@ def check(
     `reference` has each step's state digest in a run without faults. If the run is `over`, leaked processes, sockets
     and shared memory are violations, too.
     """
-    now_t = SYSTEM.wall()
-    record = read_record(Path(folder))
-    return tuple(_verdicts(record if over else record.until(now_t - WRITE_DELAY_S), reference, over))
+    record = read_record(Path(folder), math.inf if over else SYSTEM.wall() - WRITE_DELAY_S)
+    return tuple(_verdicts(record, reference, over))
 
 
 def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
@@ -56,7 +56,7 @@ def _verdicts(record: RunRecord, reference: Mapping[int, str] | None, over: bool
 
     `reference` has the digest of each step of a run without faults.
     """
-    steps = _count({event["step"] for event in record.all(Kind.STEP_COMMITTED)}, "step")
+    steps = _count(record.all_commits, "step")
     workers = _count(record.workers, "worker process", "worker processes")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
     results = {
@@ -81,9 +81,26 @@ def _count(items: Sized, noun: str, plural: str = "") -> str:
     return "" if not number else f"{number} {noun if number == 1 else plural or noun + 's'}"
 
 
+class Digests(Mapping[int, str]):
+    """The state digest of each committed step of a run, for use as a `reference`; they take no memory."""
+
+    def __init__(self, folder: str | Path) -> None:
+        self._record = read_record(Path(folder))
+
+    def __getitem__(self, step: int) -> str:
+        if commits := self._record.trusted_commits_of(step):
+            return commits[-1]["digest"]
+        raise KeyError(step)
+
+    def __iter__(self) -> Iterator[int]:
+        return filter(self._record.trusted_commits_of, self._record.all_commits)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
 def digests(folder: str | Path) -> dict[int, str]:
-    """Return the state digest of each committed step of a run, for use as a `reference`."""
-    return {event["step"]: event["digest"] for event in read_record(Path(folder)).trusted_commits}
+    return dict(Digests(folder))
 
 
 def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
@@ -92,40 +109,38 @@ def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
 
 def _accounting_violations(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that every micro-batch of every step counts once, and no commit is lost."""
-    commits = record.commits
-    yield from _missing_steps(record, sorted({event["step"] for event in commits}))
-    # A ballot is a worker's record of what it has contributed to a step; its "gradients" are rows of (micro-batch,
-    # start layer, stop layer). They are collected by (step, view), and then by worker.
-    ballots: dict[tuple[int, int], dict[str, Event]] = {}
-    for worker_id, events in record.workers.items():
-        for event in events:
-            if event["kind"] == Kind.BALLOT:  # the last one of an epoch counts: an earlier one may be corrupted
-                ballots.setdefault((event["step"], event["epoch"]), {})[worker_id] = event
-    layers = max((part[2] for event in record.all(Kind.BALLOT) for part in event["gradients"]), default=0)
+    yield from _missing_steps(record)
     size = record.settings.training.train_batch_size // record.settings.training.micro_batch_size
-    for step, epoch in sorted({(event["step"], event["voted"]) for event in commits}):
-        step_ballots = list(ballots.get((step, epoch), {}).values())
-        expected = next((ballot["of"] for ballot in step_ballots if "of" in ballot), size)  # the step's micro-batches
-        yield from (
-            f"step {step}, voted in epoch {epoch}: {text}" for text in _miscounted(step_ballots, expected, layers)
-        )
+    for step, commits in groupby(record.commits, lambda commit: commit["step"]):
+        # A ballot is a worker's record of what it has contributed to a step; its "gradients" are rows of (micro-batch,
+        # start layer, stop layer).
+        ballots = [ballot for ballot in record.ballots.get(step, ()) if ballot["worker_id"] in record.workers]
+        for epoch in sorted({commit["voted"] for commit in commits}):
+            # A worker's last one counts: an earlier one may be corrupted.
+            counted = [*{ballot["worker_id"]: ballot for ballot in ballots if ballot["epoch"] == epoch}.values()]
+            expected = next((ballot["of"] for ballot in counted if "of" in ballot), size)  # the step's micro-batches
+            for text in _miscounted(counted, expected, record.num_layers):
+                yield f"step {step}, voted in epoch {epoch}: {text}"
     yield from _lost_commits(record)
 
 
-def _missing_steps(record: RunRecord, steps: Sequence[int]) -> Iterator[str]:
-    """Yield a message for each gap in the committed `steps`, except before a checkpoint that the script has loaded."""
-    finished = any(event.get("reason") == "finished" for event in record.all(Kind.LEFT))
-    last = record.settings.training.steps if finished else max(steps, default=0)
-    first = min(steps, default=last + 1) if record.settings.checkpoint.resume else 1
+def _missing_steps(record: RunRecord) -> Iterator[str]:
+    """Yield a message for each gap in the committed steps, except before a checkpoint that the script has loaded."""
+    stretches = sorted((first["step"], first["last_step"]) for first in record.stretches)
+    if any(event.get("reason") == "finished" for event in record.all(Kind.LEFT)):
+        end = record.settings.training.steps + 1
+        stretches.append((end, end))
     loaded = _steps_after_loading(record)
-    for before, after in pairwise([first - 1, *steps, last + 1]):
-        if after - before > 1 and after not in loaded:
-            yield f"nobody has committed steps {before + 1} to {after - 1}"
+    newest = stretches[0][0] - 1 if stretches and record.settings.checkpoint.resume else 0
+    for first, last in stretches:
+        if first > newest + 1 and first not in loaded:
+            yield f"nobody has committed steps {newest + 1} to {first - 1}"
+        newest = max(newest, last)
 
 
 def _steps_after_loading(record: RunRecord) -> set[int]:
     """Return the steps that follow a checkpoint which the script has loaded itself."""
-    return {event["step"] for event in record.commits if event.get("loaded")}
+    return {event["step"] for event in record.stretches if event.get("loaded")}
 
 
 def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: int) -> Iterator[str]:
@@ -156,18 +171,18 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
     """
     loaded = _steps_after_loading(record)
     newest: dict[int, int] = {}  # by view, the newest step that was committed in it
-    for event in record.commits:
-        newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
+    for event in record.stretches:
+        newest[event["epoch"]] = max(event["last_step"], newest.get(event["epoch"], 0))
     epochs = sorted(newest)
     newest_before = [*accumulate((newest[epoch] for epoch in epochs), max, initial=0)]
-    for worker_id, events in record.workers.items():
+    for worker_id, worker in record.workers.items():
         last_step = None
         adopted_step = None  # that others had committed when this worker recovered; it may record that afterwards
-        for event in events:
+        for event in worker.events:
             if event["kind"] == Kind.STEP_COMMITTED:
                 if last_step is not None and event["step"] not in (last_step + 1, adopted_step, *loaded):
                     yield f"worker {worker_id} commits step {event['step']} after step {last_step}"
-                last_step = event["step"]
+                last_step = event["last_step"]
                 adopted_step = None
             elif event["kind"] == Kind.RECOVERY and not _is_restart_from_checkpoint(record, event):
                 if last_step is not None and event["step"] == last_step + 1:
@@ -196,20 +211,21 @@ def _digest_violations(record: RunRecord, reference: Mapping[int, str] | None) -
     faulty worker may have corrupted are reported, too.
     """
     exact = record.settings.training.numerics != "fast"
-    workers_by_bits: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
     for event in record.all(Kind.REVIEWED):
         if event.get("doubtful_from") is not None and reference is None:
             yield f"steps from {event['doubtful_from']} on may be corrupted, as a worker was faulty"
-    for event in record.trusted_commits:
-        key = event["step"], 0 if exact else event["voted"]  # fast numerics may differ between views
-        workers_by_bits.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
-    for (step, _), worker_by_result in sorted(workers_by_bits.items()):
-        if len(worker_by_result) > 1:
-            yield f"step {step}: workers {', '.join(worker_by_result.values())} have different digests"
-        for (digest, _), worker_id in worker_by_result.items():
-            expected = digest if reference is None else reference.get(step, "no such step")
-            if (digest or exact) and expected != digest:
-                yield f"step {step}: worker {worker_id} has {digest}, the reference {expected}"
+    for step in record.all_commits:
+        workers_by_bits: dict[int, dict[tuple[str, str], str]] = {}
+        for event in record.trusted_commits_of(step):
+            view = 0 if exact else event["voted"]  # fast numerics may differ between views
+            workers_by_bits.setdefault(view, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
+        for _, worker_by_result in sorted(workers_by_bits.items()):
+            if len(worker_by_result) > 1:
+                yield f"step {step}: workers {', '.join(worker_by_result.values())} have different digests"
+            for (digest, _), worker_id in worker_by_result.items():
+                expected = digest if reference is None else reference.get(step, "no such step")
+                if (digest or exact) and expected != digest:
+                    yield f"step {step}: worker {worker_id} has {digest}, the reference {expected}"
 
 
 def _survivor_violations(record: RunRecord) -> Iterator[str]:
@@ -220,14 +236,14 @@ def _survivor_violations(record: RunRecord) -> Iterator[str]:
             if ranks.setdefault(worker_id, (rank, pid)) != (rank, pid):
                 before = "rank {} in process {}".format(*ranks[worker_id])
                 yield f"worker {worker_id} had {before}, in epoch {epoch} it has rank {rank} in process {pid}"
-    for worker_id, events in record.workers.items():
-        join_events = [event for event in events if event["kind"] == Kind.JOINED]
+    for worker_id, worker in record.workers.items():
+        join_events = [event for event in worker.events if event["kind"] == Kind.JOINED]
         if len(join_events) > 1:
             yield f"worker {worker_id} has joined {len(join_events)} times"
-        pids = {event["pid"] for event in events if "pid" in event}
+        pids = worker.pids
         if len(pids) > 1 or ranks.get(worker_id, (0, join_events[0]["pid"]))[1] not in pids:
             yield f"worker {worker_id} has been in processes {sorted(pids)}"
-        for event in events:
+        for event in worker.events:
             if event["kind"] == Kind.RECOVERY and event["memory"] != join_events[0]["memory"]:
                 yield f"worker {worker_id} has lost its memory before epoch {event['epoch']}"
 
@@ -244,8 +260,8 @@ def _view_violations(record: RunRecord) -> Iterator[str]:
             yield f"view {epoch} follows view {follows[epoch]}"
     if not follows:
         return
-    for worker_id, events in record.workers.items():
-        entered = [event["epoch"] for event in events if event["kind"] in ENTERED]
+    for worker_id, worker in record.workers.items():
+        entered = [event["epoch"] for event in worker.events if event["kind"] in ENTERED]
         if any(later < earlier for earlier, later in pairwise(entered)):
             yield f"worker {worker_id} goes back to an earlier view: {entered}"
         for epoch in dict.fromkeys(entered):
@@ -296,28 +312,21 @@ def _deadline_violations(record: RunRecord) -> Iterator[str]:
         return operation_s if computing else recovery_s
 
     stopped_pids = {event["target_pid"] for event in record.all(Kind.FAULT) if event["what"] in ("stop", "hold")}
-    end = max((event["t"] for events in record.files.values() for event in events), default=0.0)
     last = next(reversed(list(record.views.values())), None)
     remaining = _worker_ids(last[0]) if last else set()
-    for worker_id, events in record.workers.items():
-        join_index = next(number for number, event in enumerate(events) if event["kind"] == Kind.JOINED)
-        member_events = events[join_index:]
-        if member_events[0]["pid"] in stopped_pids:
+    for worker_id, worker in record.workers.items():
+        if worker.pids & stopped_pids:
             continue
-        for before, after in pairwise(member_events):
-            waited_s = after["t"] - before["t"]
+        for waited_s, after in worker.silences:
             if waited_s > (allowed_s := limit_s(after)) + TOLERANCE_S:
                 name = after.get("name", after["kind"])
                 yield f"worker {worker_id} was silent for {waited_s:.1f} s before {name}, {allowed_s:g} s are allowed"
-        ended = member_events[-1]["kind"] in (Kind.LEFT, Kind.ERROR) and not member_events[-1].get("is_warning")
-        if (
-            worker_id in remaining
-            and not ended
-            and end - member_events[-1]["t"] > limit_s(member_events[-1]) + TOLERANCE_S
-        ):
-            yield f"worker {worker_id} was not heard of in the last {end - member_events[-1]['t']:.1f} s of the run"
+        ended = worker.last["kind"] in (Kind.LEFT, Kind.ERROR) and not worker.last.get("is_warning")
+        silent_s = record.newest_t - worker.last["t"]
+        if worker_id in remaining and not ended and silent_s > limit_s(worker.last) + TOLERANCE_S:
+            yield f"worker {worker_id} was not heard of in the last {silent_s:.1f} s of the run"
         yield from (
             f"worker {worker_id} gave up: {event['message']}"
-            for event in member_events
+            for event in dropwhile(lambda event: event["kind"] != Kind.JOINED, worker.events)
             if event["kind"] == Kind.ERROR and "DeadlineExceeded" in event["message"]
         )

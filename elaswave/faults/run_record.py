@@ -1,8 +1,12 @@
-"""Reads a run folder for the checker: the fields of events and settings that it needs, with their types checked."""
+"""Reads a run folder for the checker: the fields of events and settings that it needs, with their types checked.
+
+What a healthy step adds to a run stays out of memory: its commits and ballots are sorted on disk.
+"""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property, reduce
 from operator import or_
 from pathlib import Path
@@ -13,6 +17,7 @@ from pydantic_core import from_json
 
 from elaswave.base.grouping import grouped
 from elaswave.errors import ConfigError
+from elaswave.run.by_step import EventsByStep
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 
@@ -127,21 +132,55 @@ def _describe(error: ValidationError) -> str:
 Event = Mapping[str, Any]
 
 
-@dataclass(frozen=True)
+@dataclass
+class ProcessRecord:
+    """What the checker keeps of the events of one process, in the order in which it wrote them.
+
+    Of commits that follow each other in one view, `events` has only the first, with the further field `last_step`.
+    """
+
+    events: list[dict[str, Any]] = field(default_factory=list)  # of the kinds that it validates, without ballots
+    joined: Event | None = None
+    last: Event = field(default_factory=dict)  # of any kind
+    pids: set[int] = field(default_factory=set)
+    silences: list[tuple[float, Event]] = field(default_factory=list)  # long ones as a member, and what ended each
+
+    def add(self, event: Event, silence_min_s: float) -> None:
+        if self.joined is not None and (silent_s := event["t"] - self.last["t"]) > silence_min_s:
+            self.silences.append((silent_s, event))
+        self.last = event
+        if "pid" in event:
+            self.pids.add(event["pid"])
+        if event["kind"] == Kind.JOINED:
+            self.joined = self.joined or event
+        if event["kind"] == Kind.STEP_COMMITTED:
+            self._add_commit(event)
+        elif event["kind"] in _KINDS and event["kind"] != Kind.BALLOT:
+            self.events.append(dict(event))
+
+    def _add_commit(self, commit: Event) -> None:
+        before = self.events[-1] if self.events else {}
+        follows = (before.get("last_step"), before.get("epoch")) == (commit["step"] - 1, commit["epoch"])
+        if follows and not commit.get("loaded"):
+            before["last_step"] = commit["step"]
+        else:
+            self.events.append({**commit, "last_step": commit["step"]})
+
+
+@dataclass(frozen=True, kw_only=True)
 class RunRecord:
     folder: Path  # of the run
     settings: Settings  # of the run; defaults if they were not written
-    files: Mapping[str, Sequence[Event]]  # by file name the events of one process, in the order in which it wrote them
+    files: Sequence[ProcessRecord]
+    all_commits: EventsByStep
+    ballots: EventsByStep
+    num_layers: int  # that any ballot has gradients of
+    newest_t: float  # of all events
 
     @cached_property
-    def workers(self) -> Mapping[str, Sequence[Event]]:
-        """The events of each worker that has joined, by its id."""
-        by_worker = {}
-        for events in self.files.values():
-            joined = next((event for event in events if event["kind"] == Kind.JOINED), None)
-            if joined is not None:
-                by_worker[str(joined["worker_id"])] = events
-        return by_worker
+    def workers(self) -> Mapping[str, ProcessRecord]:
+        """The record of each worker that has joined, by its id."""
+        return {process.joined["worker_id"]: process for process in self.files if process.joined is not None}
 
     @cached_property
     def views(self) -> Mapping[int, Sequence[Event]]:
@@ -149,49 +188,82 @@ class RunRecord:
         by_epoch = grouped((event["epoch"], event) for event in self.all(Kind.VIEW))
         return dict(sorted(by_epoch.items()))
 
-    @cached_property
-    def commits(self) -> list[Event]:
-        """The commit events, without those that were discarded when the job went back to a checkpoint."""
-        commits = self.all(Kind.STEP_COMMITTED)
-        for rollback in self.all(Kind.WENT_BACK):
-            commits = [
-                event for event in commits if event["step"] <= rollback["to"] or event["epoch"] > rollback["epoch"]
-            ]
-        return commits
+    @property
+    def commits(self) -> Iterator[Event]:
+        """The commits of all steps in order, as `commits_of` gives them."""
+        return (commit for step in self.all_commits for commit in self.commits_of(step))
+
+    def commits_of(self, step: int) -> list[Event]:
+        """Return a step's commits in order of time, without those that going back to a checkpoint has discarded."""
+        commits = sorted(self.all_commits.get(step, ()), key=lambda event: event["t"])
+        return [commit for commit in commits if step <= self._last_kept_step(commit["epoch"])]
+
+    def trusted_commits_of(self, step: int) -> list[Event]:
+        """Return `commits_of` a step, without those of workers that were excluded for its wrong weights."""
+        return [commit for commit in self.commits_of(step) if (step, commit["worker_id"]) not in self._corrupted]
 
     @cached_property
-    def trusted_commits(self) -> list[Event]:
-        """The `commits`, without those of workers that were excluded for the wrong weights that they committed."""
+    def stretches(self) -> list[Event]:
+        """The first commit of each stretch of steps, whose `last_step` is the last one that was not discarded."""
+        ends = [(first, self._last_kept_step(first["epoch"])) for first in self.all(Kind.STEP_COMMITTED)]
+        return [{**first, "last_step": min(first["last_step"], end)} for first, end in ends if first["step"] <= end]
+
+    def _last_kept_step(self, epoch: int) -> float:
+        """Return the step behind which the commits of a view were discarded; infinity if none were."""
+        return min((event["to"] for event in self.all(Kind.WENT_BACK) if epoch <= event["epoch"]), default=math.inf)
+
+    @cached_property
+    def _corrupted(self) -> set[tuple[int, str]]:
         wrong = [event for event in self.all(Kind.WRONG) if (event["what"], event["cause"]) == ("weights", "processor")]
-        corrupted = {(event["step"], event["target_worker_id"]) for event in wrong}
-        return [event for event in self.commits if (event["step"], event["worker_id"]) not in corrupted]
+        return {(event["step"], event["target_worker_id"]) for event in wrong}
 
     @property
     def processes(self) -> list[Event]:
         """The event with which each agent and each worker has announced its process."""
         return [*self.all(Kind.NODE), *self.all(Kind.JOINED)]
 
-    def until(self, t: float) -> "RunRecord":
-        files = {name: [event for event in events if event["t"] <= t] for name, events in self.files.items()}
-        return replace(self, files=files)
-
-    def all(self, kind: str) -> list[Event]:
-        """Return the events of one kind from all processes, in order of time."""
-        return sorted(self._by_kind.get(kind, ()), key=lambda event: event["t"])
+    def all(self, kind: str) -> Sequence[Event]:
+        """Return the events of one kind that the records of all processes have, in order of time."""
+        return self._by_kind.get(kind, ())
 
     @cached_property
     def _by_kind(self) -> Mapping[str, Sequence[Event]]:
-        return grouped((event["kind"], event) for events in self.files.values() for event in events)
+        events = sorted((event for process in self.files for event in process.events), key=lambda event: event["t"])
+        return grouped((event["kind"], event) for event in events)
 
 
-def read_record(folder: Path) -> RunRecord:
-    """Read a run folder. Skips lines that a killed process or a full disk has truncated; raises for invalid events."""
-    files = {
-        path.name: _with_corrected_times(list(_events(path))) for path in sorted((folder / "events").glob("*.jsonl"))
-    }
-    if not any(files.values()):
+def read_record(folder: Path, until_t: float = math.inf) -> RunRecord:
+    """Read a run folder, without the events after `until_t`; raises ConfigError for invalid events.
+
+    Skips lines that a killed process or a full disk has truncated.
+    """
+    settings = _settings(folder / "config.json")
+    files = {path: ProcessRecord() for path in sorted((folder / "events").glob("*.jsonl"))}
+    commits, ballots = EventsByStep(), EventsByStep()
+    num_layers = 0
+    newest_t = -math.inf
+    for path, process in files.items():
+        for event in _with_corrected_times(_events(path)):
+            newest_t = max(newest_t, min(event["t"], until_t))
+            if event["t"] > until_t:
+                continue
+            process.add(event, settings.elasticity.collective_timeout_s)
+            if event["kind"] == Kind.STEP_COMMITTED:
+                commits.add(event["step"], event)
+            elif event["kind"] == Kind.BALLOT:
+                ballots.add(event["step"], event)
+                num_layers = max([num_layers, *(stop for _, _, stop in event["gradients"])])
+    if newest_t == -math.inf:
         raise ConfigError("run", str(folder), "has no events that could be checked")
-    return RunRecord(folder=folder, settings=_settings(folder / "config.json"), files=files)
+    return RunRecord(
+        folder=folder,
+        settings=settings,
+        files=list(files.values()),
+        all_commits=commits,
+        ballots=ballots,
+        num_layers=num_layers,
+        newest_t=newest_t,
+    )
 
 
 def _settings(path: Path) -> Settings:
@@ -208,7 +280,7 @@ def _settings(path: Path) -> Settings:
 
 def _events(path: Path) -> Iterator[Event]:
     """Yield the events of one file, without truncated lines. Raises ConfigError for an event with invalid fields."""
-    for number, line in enumerate(path.read_bytes().split(b"\n"), start=1):
+    for number, line in enumerate(_lines(path), start=1):
         event = _parsed(line)
         if not isinstance(event, dict):
             continue
@@ -216,6 +288,11 @@ def _events(path: Path) -> Iterator[Event]:
             problem = f"line {number} cannot be relied on, of kind {str(event.get('kind'))[:40]!r}: {invalid_field}"
             raise ConfigError("run", str(path), f"{problem}; it is damaged, or of another version")
         yield event
+
+
+def _lines(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        yield from file
 
 
 def _parsed(line: bytes) -> object:
@@ -229,12 +306,10 @@ def _parsed(line: bytes) -> object:
             return None
 
 
-def _with_corrected_times(events: Sequence[Event]) -> list[Event]:
-    """Return the events of a process with correct times, also if an earlier release has let a fault shift them."""
-    corrected = []
+def _with_corrected_times(events: Iterable[Event]) -> Iterator[Event]:
+    """Yield the events of a process with correct times, also if an earlier release has let a fault shift them."""
     ahead_s = 0.0
     for event in events:
-        corrected.append({**event, "t": event["t"] - ahead_s} if ahead_s else event)
+        yield {**event, "t": event["t"] - ahead_s} if ahead_s else event
         if event["kind"] == Kind.FAULT and "ahead_s" in event:
             ahead_s = event["ahead_s"]
-    return corrected

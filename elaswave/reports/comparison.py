@@ -1,13 +1,16 @@
 """Whether two runs are equal, step by step and bit by bit."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import heapq
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
+from itertools import groupby, repeat
+from typing import Any, NamedTuple
 
 from elaswave.config import settings_in
 from elaswave.reports.history import History
-from elaswave.reports.steps import CommittedStep, ledger, loss_bits
+from elaswave.reports.steps import StepResult, ledger, loss_bits
+from elaswave.run.event_reading import as_mapping
 
 BIT_DETERMINING_SECTIONS = (
     "model",
@@ -46,54 +49,89 @@ class Comparison:
     reason: str  # in one line
 
 
+class RunResults(NamedTuple):
+    config: Mapping[str, Any]
+    steps: Iterable[StepResult]  # in order
+
+
 def compare(a: History, b: History) -> Comparison:
+    return compare_results(*(RunResults(history.config, ledger(history).results()) for history in (a, b)))
+
+
+@dataclass(slots=True)
+class _Tally:
+    """What the steps of two runs so far have in common."""
+
+    common: int = 0
+    equal: int = 0
+    digests: int = 0
+    first_steps: dict[int, int] = field(default_factory=dict)  # by the index of the run; also the next
+    last_steps: dict[int, int] = field(default_factory=dict)
+    last_unshared: int = -1  # the newest step that only one run has
+    first_mismatch: int | None = None
+    differences: tuple[Difference, ...] = ()  # of that step
+
+    def add(self, step: int, results: Mapping[int, StepResult]) -> None:
+        """Count a step, with its results by the index of the run."""
+        for run in results:
+            self.first_steps.setdefault(run, step)
+            self.last_steps[run] = step
+        if len(results) == 1:
+            self.last_unshared = step
+            return
+        differences = _step_differences(results[0], results[1])
+        self.common += 1
+        self.equal += not differences
+        self.digests += all(digest is not None for _, _, digest in results.values())
+        if differences and self.first_mismatch is None:
+            self.first_mismatch = step
+            self.differences = differences
+
+
+def compare_results(a: RunResults, b: RunResults) -> Comparison:
     """Compare two runs by the settings that decide their bits, and by the loss and digest of each step."""
-    steps_a = {step.step: step for step in ledger(a).steps}
-    steps_b = {step.step: step for step in ledger(b).steps}
-    common = sorted(steps_a.keys() & steps_b.keys())
-    last = max(steps_a, default=0), max(steps_b, default=0)
+    tally = _Tally()
+    merged = heapq.merge(zip(repeat(0), a.steps), zip(repeat(1), b.steps), key=lambda entry: entry[1][0])
+    for step, results in groupby(merged, lambda entry: entry[1][0]):
+        tally.add(step, dict(results))
+    last = tally.last_steps.get(0, 0), tally.last_steps.get(1, 0)
     differing = _differing_settings(a.config, b.config)
     settings = tuple(difference for difference in differing if difference.what not in RARELY_RELEVANT_SETTINGS)
-    mismatches = {
-        number: differences for number in common if (differences := _step_differences(steps_a[number], steps_b[number]))
-    }
-    first = min(mismatches, default=None)
-    digests = sum(steps_a[number].digest is not None and steps_b[number].digest is not None for number in common)
-    runs = (a, steps_a), (b, steps_b)
-    resumed = [min(steps, default=0) for history, steps in runs if history.setting("checkpoint", "resume")]
-    start = max(resumed, default=0)  # a resumed run lacks the steps before this one
+    resumed = [index for index, run in enumerate((a, b)) if as_mapping(run.config.get("checkpoint")).get("resume")]
+    start = max((tally.first_steps.get(index, 0) for index in resumed), default=0)  # such a run lacks earlier steps
     verdict = Verdict.DIFFERENT
-    if settings or not common:
+    if settings or not tally.common:
         verdict = Verdict.INCOMPARABLE
         reason = "the runs have different settings" if settings else "the runs have no step in common"
-    elif first is not None:
-        reason = f"step {first} differs"
-    elif {number for number in steps_a.keys() ^ steps_b.keys() if number >= start}:
-        reason = _unequal_lengths(common, last)
+    elif tally.first_mismatch is not None:
+        reason = f"step {tally.first_mismatch} differs"
+    elif tally.last_unshared >= start:
+        reason = _unequal_lengths(tally.common, last)
     else:
         verdict = Verdict.EQUAL
-        by = "losses and parameters" if digests == len(common) else f"losses (and the state of {digests} steps)"
-        reason = f"all {len(common)} steps are bitwise identical: {by}"
+        has_all = tally.digests == tally.common
+        by = "losses and parameters" if has_all else f"losses (and the state of {tally.digests} steps)"
+        reason = f"all {tally.common} steps are bitwise identical: {by}"
         reason += f"; one run resumes from a checkpoint and begins at step {start}" if start else ""
     return Comparison(
         verdict=verdict,
-        equal_steps=len(common) - len(mismatches),
-        common_steps=len(common),
-        digests_compared=digests,
-        first_mismatch_step=first,
-        differences=settings or (() if first is None else (*mismatches[first], *differing)),
+        equal_steps=tally.equal,
+        common_steps=tally.common,
+        digests_compared=tally.digests,
+        first_mismatch_step=tally.first_mismatch,
+        differences=settings or ((*tally.differences, *differing) if tally.differences else ()),
         last_steps=last,
         reason=reason,
     )
 
 
-def _unequal_lengths(common: Sequence[int], last_steps: tuple[int, int]) -> str:
-    """Describe two runs that are equal in their common steps, but don't have the same steps."""
-    if last_steps[0] == last_steps[1] or len(common) != min(last_steps):
-        return f"the {len(common)} steps that both runs have are identical, but one has steps that the other lacks"
+def _unequal_lengths(common: int, last_steps: tuple[int, int]) -> str:
+    """Describe two runs that are equal in their `common` steps, but don't have the same steps."""
+    if last_steps[0] == last_steps[1] or common != min(last_steps):
+        return f"the {common} steps that both runs have are identical, but one has steps that the other lacks"
     shorter, longer = ("first", "second") if last_steps[0] < last_steps[1] else ("second", "first")
     ends = f"the {shorter} run stopped there, the {longer} at step {max(last_steps)}"
-    return f"the first {len(common)} steps are identical; {ends}"
+    return f"the first {common} steps are identical; {ends}"
 
 
 def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Difference, ...]:
@@ -110,11 +148,13 @@ def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Dif
     )
 
 
-def _step_differences(a: CommittedStep, b: CommittedStep) -> tuple[Difference, ...]:
+def _step_differences(a: StepResult, b: StepResult) -> tuple[Difference, ...]:
     """Return how the loss and the state digest of the same step differ between two runs."""
+    _, loss_a, digest_a = a
+    _, loss_b, digest_b = b
     differences = []
-    if loss_bits(a.loss) != loss_bits(b.loss):
-        differences.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))
-    if a.digest is not None and b.digest is not None and a.digest != b.digest:
-        differences.append(Difference(what="digest", a=a.digest, b=b.digest))
+    if loss_bits(loss_a) != loss_bits(loss_b):
+        differences.append(Difference(what="loss", a=repr(loss_a), b=repr(loss_b)))
+    if digest_a is not None and digest_b is not None and digest_a != digest_b:
+        differences.append(Difference(what="digest", a=digest_a, b=digest_b))
     return tuple(differences)

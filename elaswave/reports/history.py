@@ -194,7 +194,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         ended_t=ended_t,
         members=_memberships(joins_and_leaves, views, parsed_by_class[Commit], parsed_by_class[Death], last_step),
         views=tuple(views),
-        commits=_valid_commits(parsed_by_class[Commit], parsed_by_class[Wrong], parsed_by_class[WentBack]),
+        commits=valid_commits(parsed_by_class[Commit], parsed_by_class[Wrong], parsed_by_class[WentBack]),
         all_commits=tuple(parsed_by_class[Commit]),
         recovered=tuple(parsed_by_class[Recovered]),
         replanned=tuple(parsed_by_class[Replanned]),
@@ -221,7 +221,7 @@ def _valid_results(results: Sequence[HeldOut], went_back: Sequence[WentBack]) ->
     return tuple(sorted(newest.values(), key=lambda result: result.step))
 
 
-def _valid_commits(
+def valid_commits(
     commits: Sequence[Commit], wrong: Sequence[Wrong], went_back: Sequence[WentBack]
 ) -> tuple[Commit, ...]:
     """Return the commits that no rollback has voided, with the digest of a worker with wrong weights corrected.

@@ -23,6 +23,9 @@ GAPS_MAX = 1000
 MICRO_BATCHES_MAX = 1 << 20
 PART_STEPS = 1 << 14  # compacted steps that are turned into Python's values at a time
 
+StepResult = tuple[int, float | None, str | None]
+"""A step's number, loss and digest."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommittedStep:
@@ -56,7 +59,7 @@ class Ledger:
     def num_steps(self) -> int:
         return len(self.steps) + (self.compacted.count if self.compacted else 0)
 
-    def results(self) -> Iterator[tuple[int, float | None, str | None]]:
+    def results(self) -> Iterator[StepResult]:
         """Return an iterator over the number, loss and digest of every step, in order."""
         compacted = chain.from_iterable(self.compacted.parts(PART_STEPS) if self.compacted else ())
         return heapq.merge(((step.step, step.loss, step.digest) for step in self.steps), compacted)
@@ -122,8 +125,7 @@ def _committed_step(
     `expected` is the number of micro-batches in a usual step. An unconfirmed one is in the sum, but its worker died
     before it could record that.
     """
-    # A commit may name another number of micro-batches for its step.
-    expected = next((commit.of for commit in commits if commit.of is not None), expected)
+    expected = _micro_batches_of(commits, expected)
     final_commits = _final_attempt(commits, expected)
     counts = Counter(micro_batch for commit in final_commits for micro_batch in commit.micro_batches)
     expected_ids = set(counts) if expected is None else set(range(expected))
@@ -132,7 +134,7 @@ def _committed_step(
     has_member_without_commit = (
         bool(absent) and not is_counted_by_vote and _has_member_without_commit(history, step_number, final_commits)
     )
-    first = min(final_commits, key=lambda commit: (commit.rank, commit.t))
+    first = _of_lowest_rank(final_commits)
     return CommittedStep(
         step=step_number,
         t=max(commit.t for commit in final_commits),
@@ -150,6 +152,20 @@ def _committed_step(
         unconfirmed=absent if has_member_without_commit else (),
         attempts=len({commit.epoch for commit in commits}),
     )
+
+
+def result_of(commits: Sequence[Commit], expected: int | None) -> StepResult:
+    """Return what a ledger gives for the step of these commits; a usual step has `expected` micro-batches."""
+    first = _of_lowest_rank(_final_attempt(commits, _micro_batches_of(commits, expected)))
+    return first.step, first.loss, first.digest
+
+
+def _micro_batches_of(commits: Sequence[Commit], usual: int | None) -> int | None:
+    return next((commit.of for commit in commits if commit.of is not None), usual)
+
+
+def _of_lowest_rank(commits: Sequence[Commit]) -> Commit:
+    return min(commits, key=lambda commit: (commit.rank, commit.t))
 
 
 def loss_bits(loss: float | None) -> str | None:

@@ -54,7 +54,7 @@ class Run:
 
     @property
     def commits(self) -> list[dict]:
-        return read_record(self.folder / "run").commits
+        return list(read_record(self.folder / "run").commits)
 
     @property
     def losses(self) -> dict[int, float]:
