@@ -12,9 +12,9 @@ from test_rank_group import ELASTIC, run_unedited
 
 SCRIPT = str(ROOT / "tests/support/rank_data_script.py")
 CASES = {
-    "trainer": "sampling,own class,sampler,subclass,stream,split,prepared",
-    "lightning": "own class,sampler,subclass,stream,given",
-    "fabric": "stream,sampler,subclass",
+    "trainer": "sampling,own class,sampler,subclass,stream,split,prepared,undivided,dispatched",
+    "lightning": "own class,sampler,subclass,stream,given,undivided",
+    "fabric": "stream,sampler,subclass,undivided",
 }
 SINGLE = """
 import torch, transformers

@@ -369,7 +369,7 @@ def tables(job):
     datasets = import_module("datasets")  # by name, so that no fork server imports them for the other loops
     stateful_loader = import_module("torchdata.stateful_dataloader").StatefulDataLoader
     torch.manual_seed(0)
-    table = datasets.Dataset.from_dict({"text": [f"{number * 7919:012d}" for number in range(50)]})
+    table = datasets.Dataset.from_dict({"text": [f"{number * 7919:012d}" for number in range(52)]})
     stream = table.to_iterable_dataset(num_shards=4).map(tokenized, batched=True, remove_columns=["text"])
     net = nn.Sequential(nn.Embedding(16, 8), nn.Dropout(0.2), nn.Linear(8, 16))
     optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)

@@ -61,6 +61,11 @@ class Halves(IterableDataset):
         return iter(ROWS[dist.get_rank() * size :][:size])
 
 
+class Undivided(IterableDataset):
+    def __iter__(self):
+        return iter(ROWS[:20])
+
+
 class Reshuffled(Dataset):
     """Each call changes what the last one has left."""
 
@@ -90,6 +95,7 @@ LOADERS = {
     "sampler": lambda: DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS), num_workers=1),
     "subclass": lambda: Scaled(ROWS, 2),
     "stream": lambda: DataLoader(Halves(), 2),
+    "undivided": lambda: DataLoader(Undivided(), 3),
 }
 
 
@@ -179,7 +185,7 @@ def with_trainer(case):
         disable_tqdm=True,
         **({"fsdp": True} if IS_SHARDED else {"use_cpu": True}),
     )
-    data = Reshuffled() if case == "epochs" else ROWS
+    data = {"epochs": Reshuffled(), "dispatched": Undivided()}.get(case, ROWS)
     if case == "files":
         files = [range(40), range(40, 44), range(44, 50)]
         data = datasets.IterableDataset.from_generator(read, gen_kwargs={"files": files})

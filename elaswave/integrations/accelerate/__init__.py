@@ -65,10 +65,6 @@ NOT_ACCUMULATED = (
     "counts here for every `backward`, but Accelerate itself accumulates only within `accelerator.accumulate(model)`",
     "compute each batch in that context",
 )
-NOT_STATEFUL = (
-    "use_stateful_dataloader has no effect, so a run that resumes within an epoch goes on with the next one, unless "
-    "the script calls skip_first_batches"
-)
 UNSHARED_FILES = (
     "a save hook waits for the other ranks, but they don't find this rank's files in their folder, which get into the "
     "checkpoint afterwards. If the hook merges files, gather their values instead"
@@ -149,6 +145,7 @@ class Accelerator(accelerate.Accelerator):
             self.__training.held.append(self.__save_count.of_rank)
         if not config.split_batches:  # Accelerate makes a new loader of torch's class, as `in_parts` does
             self.__training.reading.as_iterated = without_own_iteration
+        self.__training.has_stateful_loaders = config.use_stateful_dataloader
         self.__training.splits_batches = config.split_batches
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
@@ -491,8 +488,6 @@ class Accelerator(accelerate.Accelerator):
         if not is_resuming and catching_up.is_catching_up(self.__job):
             return  # this worker gets a later state from the others, and the folder may be gone
 
-        if is_resuming and self.use_stateful_dataloader:
-            launched.role.tell(NOT_STATEFUL)
         models, optimizers = self._models, self._optimizers
         if input_dir is not None:  # before the script's own hooks read there
             updates.finish(Path(input_dir).expanduser())

@@ -9,8 +9,6 @@ no step; a standby waits there for its rank.
 
 A pickle or a deep copy is the framework's own loader for this rank, and doesn't belong to the job: it can't train, and
 keeps its rank's share when the job shrinks. A loader that is given to `prepare` loses its class, as under torchrun.
-After `load_state` with `use_stateful_dataloader`, the run goes on with the next epoch, unless the script calls
-`skip_first_batches`.
 """
 
 import copy

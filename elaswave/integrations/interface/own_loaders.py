@@ -8,11 +8,12 @@ Each rank has its own loader:
   `DistributedSampler`;
 - with Lightning and Fabric, if the loader has the script's own class or `__iter__`, or a `DistributedSampler`; or with
   `use_distributed_sampler=False`;
-- with all three, if a stream gives ranks 0 and 1 different first batches, unless Accelerate dispatches it.
+- with all three, for a stream; with a prepared one, only if it gives ranks 0 and 1 different first batches, and
+  Accelerate doesn't dispatch it.
 
 Three kinds of job read the data as a single process, and divide its batches: a program that imports an elastic class or
 names the strategy, TRL's trainers that generate, and a run that an earlier release has begun. Like `job.steps` and
-`job.share`, they don't call the `__iter__` of a `DataLoader` subclass over a map-style dataset.
+`job.share`, they refuse a `DataLoader` subclass with its own `__iter__` over a map-style dataset.
 """
 
 import copy
@@ -28,7 +29,7 @@ from elaswave.integrations.interface.launched import loading_as_rank, role, worl
 from elaswave.launch.worker import arrival
 from elaswave.script.data.order import length_of
 from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
-from elaswave.script.data.rank_data import RankData
+from elaswave.script.data.rank_data import RankData, rank_data_of
 from elaswave.script.data.rank_loaders import compared
 from elaswave.script.data.seeds import generators_of
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, SavedStates, restoring
@@ -110,13 +111,10 @@ def _shallow_copy(thing: Any) -> Any:
         return thing
 
 
-def loader_of_job(
-    own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], None], *, repeats: bool, group_size: int = 1
-) -> Any:
+def loader_of_job(own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], None], *, group_size: int = 1) -> Any:
     """Return a loader that reads every rank's own loader, given the one that the script has made for its `own` rank.
 
-    That is a loader over `RankData`; but `own` itself for a stream that is the same on all ranks, which then take turns
-    in it. With `repeats`, a stream starts over when it ends. `group_size` ranks get the same batch.
+    That is a loader over `RankData`, unless a single rank can read `own` itself. `group_size` ranks get the same batch.
     """
     ranks = world.job_size // group_size
     if ranks == 1 and (has_stream(own) or not has_own_iteration(own)):
@@ -138,16 +136,15 @@ def loader_of_job(
         as_rank=as_rank,
         set_epoch=set_epoch,
         length=length,
-        repeats=repeats and has_stream(own) and length is None,
     )
-    data = compared(data)
-    return own if data.are_alike and has_stream(own) else DataLoader(data, batch_size=None)
+    return DataLoader(compared(data), batch_size=None)
 
 
 def divides_itself(loader: DataLoader, group_size: int = 1) -> bool:
     """Return whether a stream gives other batches when it sees another rank."""
     hook = LoaderHook(lambda: loader)
-    return loader_of_job(loader, hook, lambda *_: None, repeats=True, group_size=group_size) is not loader
+    data = rank_data_of(loader_of_job(loader, hook, lambda *_: None, group_size=group_size))
+    return data is not None and not data.are_alike
 
 
 def sampler_of_present_rank(loader: Any) -> DistributedSampler | None:

@@ -10,15 +10,17 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from elaswave.config import ENDLESS
-from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface.own_loaders import has_stream
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler, _parse_num_batches
 from elaswave.script.assigned import assigned
+from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.kind import Driver, LoopKind
+from elaswave.script.loop.steps.step import Step
 
 SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
@@ -45,32 +47,23 @@ class Epoch:
         self._accumulate: int = trainer.accumulate_grad_batches
         self._workers = workers
         self._rank_data = data = rank_data_of(loader)
-        self.is_stream = isinstance(loader.dataset, IterableDataset) if data is None else data.repeats
+        self.is_stream = has_stream(loader if data is None else data.own_loader)
         self._drop_limit = data_parallel.limit_by_samples(loader, workers)
         self.length = self._length_of_loader()
         self._rounds = self._count_rounds()
 
     def _length_of_loader(self) -> int | None:
         """Return the number of batches in a rank's loader, before any limit; None if it has no length."""
-        if self.is_stream:
-            return None
         if self._rank_data is not None:
             return self._rank_data.length or None
-        return data_parallel.rounds_in(self._drop_limit or len(self._loader), self._workers)
+        batches = self._drop_limit or length_of(self._loader)
+        return batches and data_parallel.rounds_in(batches, self._workers)
 
     def _count_rounds(self) -> int | None:
         """Return the number of batches per worker in an epoch; None if that is not known."""
         limit = self._trainer.limit_train_batches
-        if not self.is_stream:
-            limited = _parse_num_batches(RunningStage.TRAINING, math.inf if self.length is None else self.length, limit)
-            return None if limited == math.inf else int(limited)
-        if isinstance(limit, int):
-            return limit
-        if self._trainer.max_steps < 0:
-            reason = "does not tell its length"
-            remedy = "say how many batches an epoch has: Trainer(limit_train_batches=...)"
-            raise NotElastic("train_dataloader", type(self._loader.dataset).__name__, reason, remedy)
-        return None
+        limited = _parse_num_batches(RunningStage.TRAINING, math.inf if self.length is None else self.length, limit)
+        return None if limited == math.inf else int(limited)
 
     @property
     def steps(self) -> int:
@@ -79,6 +72,15 @@ class Epoch:
     @property
     def batch_limit(self) -> int | None:
         return None if self._rounds is None else self._rounds * self._workers
+
+    def ends_data(self, step: Step) -> bool:
+        """Return whether the Trainer would see the end of its data in a step. It reads ahead only without a length."""
+        return step.ends_epoch and (self._rounds is None or self._takes_turns)
+
+    @property
+    def _takes_turns(self) -> bool:
+        """Whether several ranks share one stream, which they never do under DDP."""
+        return self.is_stream and self._workers > 1 and self._rank_data is None
 
     @property
     def _is_shuffled_by_lightning(self) -> bool:
@@ -93,14 +95,15 @@ class Epoch:
 
     def loop_kind(self, data_ranks: int, *, loads_by_rank: bool) -> LoopKind:
         """Return the description of Lightning's loop over this data."""
+        # If a rank's loader ends sooner than it has told, Lightning makes no update with the last accumulated batches.
+        drops_short_step = self._rounds is not None and not self._takes_turns
         return LoopKind(
             driver=Driver.FRAMEWORK,
             world_size=self._workers,
             data_ranks=data_ranks,
             loader=self._loader,
-            # Lightning leaves `set_epoch` to the script's hooks, but they can't tell when a stream starts over here.
-            dataset_epoch=(lambda epoch: epoch) if self.is_stream else None,
             reordered=partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None,
+            round_size=self._accumulate if drops_short_step else 1,
             as_rank=launched.loading_as_rank,
             loads_by_rank=loads_by_rank,
         )

@@ -238,7 +238,7 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
             sampler = sampler_of_present_rank(given)
             return given if sampler is None else _update_fabric_loader(given, sampler)
 
-        return loader_of_job(of_present_rank(), LoaderHook(of_present_rank), _set_sampler_epoch, repeats=False)
+        return loader_of_job(of_present_rank(), LoaderHook(of_present_rank), _set_sampler_epoch)
 
     def __on_batch(self, batch: Any) -> Any:
         self.__update_role()

@@ -54,10 +54,11 @@ def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
 
     It is in epochs where possible, as the epochs before a resume may have had more steps.
     """
-    max_steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
-    if (trainer.max_epochs or -1) < 0 or max_steps <= trainer.max_epochs * epoch.steps:
-        return {"steps": max_steps}
-    return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
+    if (trainer.max_epochs or -1) < 0:
+        return {"steps": trainer.max_steps if trainer.max_steps >= 0 else ENDLESS}
+    if 0 <= trainer.max_steps <= trainer.max_epochs * epoch.steps:
+        return {"steps": trainer.max_steps}
+    return {"epochs": trainer.max_epochs}
 
 
 class Fit:

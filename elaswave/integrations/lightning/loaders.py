@@ -17,7 +17,6 @@ from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.own_loaders import (
     LoaderHook,
     has_own_iteration,
-    has_stream,
     loader_of_job,
     sampler_of_present_rank,
     unread_copy,
@@ -31,7 +30,6 @@ from elaswave.integrations.lightning.package import (
     _update_dataloader,
 )
 from elaswave.integrations.trainer.attributes import mark_attributes
-from elaswave.script.data.order import length_of
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 SEVERAL_LOADERS = (
@@ -98,16 +96,8 @@ def of_present_rank(trainer: Any, given: Any) -> Any:
     return given
 
 
-def loader_for_job(trainer: Any, given: Any, hook: LoaderHook, limit: int | float) -> Any:
-    """Return the loader whose batches the job shares out. `limit` is the script's `limit_train_batches`."""
+def loader_for_job(trainer: Any, given: Any, hook: LoaderHook) -> Any:
+    """Return the loader whose batches the job shares out."""
     if _gets_sampler(trainer, given) and not has_own_iteration(given):
         return given
-    repeats = isinstance(limit, int) or trainer.max_steps >= 0
-    return loader_of_job(of_present_rank(trainer, given), hook, partial(_set_epoch, repeats=repeats), repeats=repeats)
-
-
-def _set_epoch(loader: Any, epoch: int, *, repeats: bool) -> None:
-    """Call `set_epoch` on a loader's samplers, and on a repeating stream, whose restarts the script can't see."""
-    _set_sampler_epoch(loader, epoch)
-    if repeats and has_stream(loader) and length_of(loader) is None and hasattr(loader.dataset, "set_epoch"):
-        loader.dataset.set_epoch(epoch)
+    return loader_of_job(of_present_rank(trainer, given), hook, _set_sampler_epoch)

@@ -5,9 +5,9 @@ There the workers have no common state to validate or save.
 A stop, a save of `ModelCheckpoint` and a validation wait for the step's end. The script's own `trainer.save_checkpoint`
 writes at once; with FSDP it writes when the step's batches are computed, and a message says so.
 
-A `val_check_interval` that is a fraction may end between two batches; that validation comes one update later. An
-overridden `on_train_batch_end` of `ModelCheckpoint`, `Timer` or `SpikeDetection` runs only for a step's last batch.
-Both get a warning, and so does `should_stop` between two batches.
+A `val_check_interval` that is a fraction may end between two batches. An unedited script then falls back; otherwise
+that validation comes one update later. An overridden `on_train_batch_end` of `ModelCheckpoint`, `Timer` or
+`SpikeDetection` runs only for a step's last batch. Both get a warning, and so does `should_stop` between two batches.
 """
 
 import math
@@ -16,6 +16,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
 from elaswave.integrations.lightning.package import callbacks
@@ -24,8 +26,8 @@ from elaswave.integrations.trainer.attributes import shadowed
 DECIDING_CALLBACKS = (callbacks.Checkpoint, callbacks.Timer, callbacks.SpikeDetection)  # they save, stop or communicate
 ONCE_A_STEP = "{} may save or stop, so it runs only for the last of the accumulated batches"
 VALIDATES_LATER = (
-    "val_check_interval comes to {} batches, which ends between two accumulated batches. Such a validation waits for "
-    "the end of its step, one update later than under torchrun"
+    "ends between two accumulated batches, where the workers can't validate; they do so one update later",
+    "give a number of batches that accumulate_grad_batches divides",
 )
 
 
@@ -34,6 +36,9 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
     loop = trainer.fit_loop.epoch_loop
     if trainer.accumulate_grad_batches == 1:
         return
+    if trainer.enable_validation and _validates_within_step(trainer):
+        interval = f"{trainer.val_check_batch} batches"
+        launched.report_difference(NotElastic("Trainer(val_check_interval)", interval, *VALIDATES_LATER))
     for owner, name in hooks_of_script(trainer, BATCH_END):
         if isinstance(owner, DECIDING_CALLBACKS):
             role.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
@@ -42,6 +47,12 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
             hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
             until_teardown.enter_context(shadowed(callback, on_train_batch_end=hook))
     until_teardown.enter_context(shadowed(loop, _should_check_val_fx=partial(_should_validate, loop)))
+
+
+def _validates_within_step(trainer: Any) -> bool:
+    """Return whether the interval of validations ends between two accumulated batches before the epoch's end."""
+    interval = trainer.val_check_batch
+    return interval < trainer.num_training_batches and interval % trainer.accumulate_grad_batches > 0
 
 
 def _call_at_step_end(loop: Any, hook: Callable[..., None], *args: Any, **more: Any) -> None:
@@ -60,7 +71,4 @@ def _should_validate(loop: Any, data_fetcher: Any) -> bool:
         return False
     index = loop.total_batch_idx if trainer.check_val_every_n_epoch is None else loop.batch_idx
     # True if an interval has ended at one of this step's batches.
-    is_overdue = (index + 1) % trainer.val_check_batch <= loop.batch_idx % trainer.accumulate_grad_batches
-    if is_overdue:
-        role.tell(VALIDATES_LATER.format(trainer.val_check_batch))
-    return is_overdue
+    return (index + 1) % trainer.val_check_batch <= loop.batch_idx % trainer.accumulate_grad_batches

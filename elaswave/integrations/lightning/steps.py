@@ -33,9 +33,8 @@ class StepLoader:
     def __init__(self, strategy: "TrainerStrategy", given: Any) -> None:
         """Choose the loader that the job reads, given the script's training loader, and work out an epoch's length."""
         self._of_rank = of_present_rank(strategy.trainer, given)
-        limit = strategy.trainer.limit_train_batches
         hook = strategy.loader_hook
-        loader = given if hook is None else loader_for_job(strategy.trainer, given, hook, limit)
+        loader = given if hook is None else loader_for_job(strategy.trainer, given, hook)
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
             raise NotElastic("train_dataloader", type(loader).__name__, reason, "use a DataLoader")
@@ -73,15 +72,25 @@ class StepLoader:
         """Yield a batch for each accumulation substep of the job's steps, until the epoch or the training ends."""
         if self._first_step is None:
             self._strategy.end_epoch()
+        elif self._has_resumed_at_unseen_end:
+            return
         assert self._progress is not None
         while True:
             self._progress.is_running = True
             if (step := self._take_step()) is None:
                 self._progress.reopen_last_epoch()
                 return
-            yield from self._strategy.slots.batches_of(step, ends_data=step.ends_epoch and self.epoch.length is None)
+            yield from self._strategy.slots.batches_of(step, ends_data=self.epoch.ends_data(step))
             if step.ends_epoch:
                 return
+
+    @property
+    def _has_resumed_at_unseen_end(self) -> bool:
+        """Whether the job begins an epoch while the Trainer is still in the last, whose stream has ended too soon."""
+        trainer = self._strategy.trainer
+        begins_epoch = self._first_step is not None and not self._first_step.batches.start
+        progress = trainer.fit_loop.epoch_loop.batch_progress
+        return self.epoch.is_stream and begins_epoch and progress.current.ready > 0 and not progress.is_last_batch
 
     def _take_step(self) -> Step | None:
         """Return the job's next step, or None, and give the Trainer the counters of a state that was just loaded."""

@@ -11,8 +11,8 @@ run:
   ranks, also without a failure, and a message says so.
 
 With collectives, that takes several passes. Between two passes, the module, the script's callbacks and its global
-variables are restored; a message names a changed tensor that is too large for that. What earlier passes print or write
-comes from guesses. Logged rows and `trainer.save_checkpoint` wait for the last pass. If a missing rank's loader has no
+variables are restored; the job ends if a changed tensor is too large for that. What earlier passes print or write comes
+from guesses. Logged rows and `trainer.save_checkpoint` wait for the last pass. If a missing rank's loader has no
 `DistributedSampler`, that rank gets the survivor's loader, and a message says so. `on_validation_start` and
 `on_validation_end` run once on each worker.
 
@@ -22,7 +22,7 @@ Each pass runs from `on_validation_epoch_start` to `on_validation_epoch_end`. So
   error.
 - A collective in `on_validation_start` or `on_validation_end` lacks the missing rank.
 - The missing rank begins with the survivor's variables.
-- Tensors beyond 256 MB in the module and its callbacks, or 16 MB elsewhere, are not restored between passes.
+- Tensors beyond 256 MB in the module and its callbacks, or 16 MB elsewhere, are too large to be restored.
 """
 
 import copy
@@ -35,7 +35,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from elaswave.errors import LaunchError
+from elaswave.errors import LaunchError, NotElastic
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.world import ImitatedRank
@@ -50,8 +50,8 @@ from elaswave.state import state_copies, states
 COPIED_MAX = 256 << 20  # bytes of the tensors of module and callbacks, such as the covariances of a metric
 AROUND_ROUND = ("_on_evaluation_model_eval", "_on_evaluation_start", "_on_evaluation_end", "_on_evaluation_model_train")
 TOO_LARGE = (
-    "a validation is repeated, and {path} is too large to be put back before that. If the script adds to it there, the "
-    "numbers of this validation are wrong"
+    "is changed in a validation, and is too large to be put back before that is repeated for a rank without a worker",
+    "resume with a worker for each rank, or collect the validation's values in a list",
 )
 UNDIVIDED = (
     "a validation's loader has no DistributedSampler, so this worker's serves for the ranks without a worker. If the "
@@ -297,11 +297,11 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
 
     @torch.inference_mode()  # the script may have made tensors in that mode
     def put_back() -> None:
-        """Restore the snapshots and the batch counters, and warn of a value that was too large to restore."""
+        """Restore the snapshots and the batch counters, or raise NotElastic for a value that is too large."""
         for undo in undos:
             undo.put_back()
             for path in undo.too_large()[:1]:
-                role.tell(TOO_LARGE.format(path=path))
+                raise NotElastic("the tensor", path, *TOO_LARGE)
         loop.batch_progress.load_state_dict(progress)
 
     return put_back

@@ -1,5 +1,6 @@
 """The batches of an epoch as the Trainer has them on several processes."""
 
+import math
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -9,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
+from elaswave.integrations.interface.own_loaders import has_stream
 from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import rank_data_of
@@ -38,7 +40,14 @@ class EpochData:
         is_known = isinstance(self.loader, DataLoader)  # `job.steps` refuses others
         if is_known:
             data_parallel.refuse_split_by_node(self.loader)
-        self.limit = data_parallel.limit_by_batches(self.loader, self.data_ranks) if is_known else None
+        self.limit = self._find_limit() if is_known else None
+
+    def _find_limit(self) -> int | None:
+        """Return the `limit`. The Trainer takes no more of a stream than its length tells."""
+        if not has_stream(self.loader) or (batches := length_of(self.loader)) is None:
+            return data_parallel.limit_by_batches(self.loader, self.data_ranks)
+        rounds = batches // self.data_ranks if self.loader.drop_last else math.ceil(batches / self.data_ranks)
+        return rounds * self.data_ranks
 
     def as_counted(self, own: Any) -> Any:
         """Wrap this rank's loader, so that `len` gives a rank's batches per epoch, which set the number of steps."""
@@ -73,6 +82,7 @@ class EpochData:
             loader=self.loader,
             dataset_epoch=(lambda epoch: epoch) if sets_epoch else None,
             streams_of_ranks=data_parallel.streams_of_ranks(self.loader, self.data_ranks) if has_shards else (),
+            round_size=self.data_ranks if has_stream(self.loader) and self.loader.drop_last else 1,
             loads_by_rank=self._loads_by_rank,
             as_rank=partial(loading_as_rank, group_size=self._workers // self.data_ranks),
         )

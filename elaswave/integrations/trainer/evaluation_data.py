@@ -13,9 +13,10 @@ from accelerate.data_loader import BatchSamplerShard
 from accelerate.state import GradientState
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
-from elaswave.integrations.interface.launched import loading_as_rank, rank_loading, role, world
+from elaswave.integrations.interface.launched import loading_as_rank, rank_loading, world
 from elaswave.integrations.interface.own_loaders import has_own_iteration, mark_generators, unread_copy
 from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared, whole_of
@@ -31,8 +32,8 @@ LOADER_OPTIONS = (
     "prefetch_factor",
 )
 UNDIVIDED = (
-    "the evaluation's loader has batch_size=None, so every rank gets all of its batches; under torchrun each gets a "
-    "part, and predictions aren't repeated. Give it a batch size"
+    "gives every rank all of its batches here, so predictions are repeated; under torchrun each gets a part",
+    "give it a batch size",
 )
 
 
@@ -179,7 +180,7 @@ class RoundLoader:
             return
         if not self._is_divided_stream:
             if self._is_prepared and ranks > 1:
-                role.tell(UNDIVIDED)
+                launched.report_difference(NotElastic("an evaluation loader", "batch_size=None", *UNDIVIDED))
             for batch in loader:
                 yield RoundData(lambda _, batch=batch: copy.deepcopy(batch))
             return

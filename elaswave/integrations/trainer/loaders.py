@@ -228,7 +228,7 @@ def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
     if origin is not None and _is_divided_by_accelerate_alone(own, origin):
         return origin.whole
     set_epoch = _set_own_epoch if origin is None else _set_prepared_epoch
-    return loader_of_job(_unwrapped(own), hook, set_epoch, repeats=True, group_size=group_size)
+    return loader_of_job(_unwrapped(own), hook, set_epoch, group_size=group_size)
 
 
 def _is_divided_by_accelerate_alone(rank_loader: Any, origin: Origin) -> bool:

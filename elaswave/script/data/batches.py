@@ -22,12 +22,12 @@ from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.order import Order
-from elaswave.script.data.own_iteration import warn_if_bypassed
+from elaswave.script.data.own_iteration import has_own_iteration, refuse_own_iteration
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.prefetching import Prefetcher, Upcoming
 from elaswave.script.data.seeds import BEFORE_BATCHES, DATA, generators_of, seed_all
 from elaswave.script.data.sharded_stream import ShardedStream, count_lanes
-from elaswave.script.data.streams import AsRank, Stream, no_batches_error
+from elaswave.script.data.streams import AsRank, Stream, identity_of_stream, no_batches_error
 from elaswave.script.data.whole_stream import WholeStream
 from elaswave.script.variables.objects import ARRAYS
 from elaswave.script.variables.values import digest_of
@@ -107,6 +107,9 @@ class Batches:
 
     Args:
         ends_with_data: the loop ends with one pass over iterable data, so every worker must see where that ends.
+        has_epochs: each pass over a stream is an epoch, as in a framework's own loop.
+        round_size: if such a pass ends before the `limit`, its last batches count only if they fill a round of so many.
+        limit: the most batches that the loop takes of an epoch.
         keeps_loader_order: a stream has the batches that its loader yields, so it isn't read in lanes.
         reordered: returns for an epoch the loader whose order it has in place of the script's own, if any.
         dataset_epoch: returns for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no
@@ -124,6 +127,9 @@ class Batches:
         per_step: int = 1,
         *,
         ends_with_data: bool = False,
+        has_epochs: bool = False,
+        round_size: int = 1,
+        limit: int | None = None,
         keeps_loader_order: bool = False,
         reordered: Callable[[int], Any | None] = lambda epoch: None,
         dataset_epoch: Callable[[int], int | None] = lambda epoch: epoch,
@@ -163,12 +169,15 @@ class Batches:
         self._loaded_epoch = -1
         self._digest_of_copies = ""
         self._per_step = per_step
-        self._ends_with_data = ends_with_data
+        self._ends_with_data = ends_with_data and not has_epochs
+        self.has_epochs = has_epochs
+        self._round_size = round_size
+        self._limit = limit
         self._keeps_loader_order = keeps_loader_order
         self._prefers_lanes = not keeps_loader_order
         self.stream: Any = self._open_stream() if is_stream else None
         if not is_stream:
-            warn_if_bypassed(loader)
+            refuse_own_iteration(loader)
         if self.size(0) == 0:
             raise no_batches_error(loader.dataset)
 
@@ -181,8 +190,7 @@ class Batches:
         if self._ends_with_data:
             return WholeStream(loader, self._seed, per_step, self._begin_pass, by_ranks=self._reader_by_ranks)
         num_lanes = count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
-        if num_lanes and self._prefers_lanes:
-            warn_if_bypassed(loader)
+        if num_lanes and self._prefers_lanes and not has_own_iteration(loader):
             return ShardedStream(loader, self._seed, self._upcoming, num_lanes)
         is_interleaved = self._keeps_loader_order and can_interleave(loader)
         resumable = InterleavedLoader(loader, self._seed) if is_interleaved else None
@@ -233,6 +241,9 @@ class Batches:
 
         `needed`: the batches of the next step; see `Order.size`.
         """
+        if self.has_epochs and isinstance(self.stream, WholeStream):
+            with self._stream_as_rank(0):
+                return self.stream.size(epoch, needed, self._limit, self._round_size)
         if self.stream:
             return None
         loader = self.loader
@@ -254,7 +265,7 @@ class Batches:
     def identity(self) -> str:
         """Return a digest by which workers notice different data; for iterable data, only the name of its class."""
         if self.stream:
-            return f"{type(self.loader.dataset).__name__} (iterable)"
+            return identity_of_stream(self.loader.dataset)
         size = len(cast(Sized, self.loader.dataset))
         first, last = self._own_first_order().first_and_last()
         digest = hashlib.sha256(f"{size} {first} {last}".encode())

@@ -49,9 +49,6 @@ class InterleavedLoader:
         streams_of_ranks: each rank's own part of the stream. The ranks then take turns with the batches that their
             loaders would yield. One process reads for all of them, so their number doesn't grow with the ranks.
         as_rank: returns the context in which the part of a rank is read.
-
-    Attributes:
-        passes: number of the pass that begins next.
     """
 
     def __init__(
@@ -67,7 +64,6 @@ class InterleavedLoader:
         self._streams = streams_of_ranks or [loader.dataset]
         self._num_processes = max(1, loader.num_workers)
         self._num_lanes = self._num_processes * len(self._streams)
-        self.passes = 0
         self._snapshot = Snapshot()
         self._batches_given = 0  # of the present pass
         self._is_resumed = False
@@ -91,10 +87,8 @@ class InterleavedLoader:
             self._snapshot = Snapshot()
             self._batches_given = 0
         self._is_resumed = False
-        undivided_stream: Any = (
-            self._loader.dataset
-        )  # it has got the framework's `set_epoch`, which the ranks' parts need
-        return self._read(undivided_stream.epoch if len(self._streams) > 1 else self.passes, self._snapshot)
+        stream: Any = self._loader.dataset  # it has got the epoch from the framework or the script
+        return self._read(stream.epoch, self._snapshot)
 
     def _read(self, epoch: int, start: Snapshot) -> Iterator[Any]:
         """Yield a pass's remaining batches round-robin from the loader processes, reading on from the state `start`.

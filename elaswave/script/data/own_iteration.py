@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.base.log import log, warn_once
+from elaswave.errors import NotElastic
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.prefetching import LoaderProcessInit
 from elaswave.script.data.seeds import DATA
@@ -16,8 +16,8 @@ from elaswave.script.data.streams import NO_BATCH
 
 ITERATION = ("__iter__", "_get_iterator")
 NOT_ITERATED = (
-    "{kind} has its own iteration, which this job doesn't call: it loads each batch by the loader's sampler, data set "
-    "and collate_fn. If that iteration changes batches, move the change there; see docs/differences.md#data"
+    "has its own iteration, but any worker must be able to load any batch by the sampler, the data set and collate_fn",
+    "move what that iteration does into these, and give a plain DataLoader",
 )
 
 
@@ -40,10 +40,10 @@ def without_own_iteration(loader: DataLoader) -> DataLoader:
     return plain
 
 
-def warn_if_bypassed(loader: DataLoader) -> None:
-    """Warn, once for each class, if a loader whose iteration is left out has its own."""
+def refuse_own_iteration(loader: DataLoader) -> None:
+    """Raise NotElastic if a loader whose batches are to be loaded by their indices has its own iteration."""
     if has_own_iteration(loader):
-        warn_once(log, NOT_ITERATED.format(kind=type(loader).__name__))
+        raise NotElastic("loader", type(loader).__name__, *NOT_ITERATED)
 
 
 class IteratedLoader(IterableDataset):

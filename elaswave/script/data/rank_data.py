@@ -21,7 +21,6 @@ class RankData(IterableDataset):
         as_rank: returns the context in which the script sees a rank.
         set_epoch: tells a loader its epoch, as the framework does.
         length: the number of batches that a rank's loader tells, if it does.
-        repeats: the loaders start over when they end, and no epoch ends there.
         has_indices: a loader's batches follow from its batch sampler, so it can begin anywhere in an epoch.
         are_alike: all loaders have the same batches if they draw the same numbers, so each rank needs its own seed.
         digest: a digest of rank 0's first batch, as this process makes it.
@@ -34,7 +33,6 @@ class RankData(IterableDataset):
     as_rank: Callable[[int], AbstractContextManager[Any]]
     set_epoch: Callable[[Any, int], None]
     length: int | None
-    repeats: bool
     reads_own: bool = True
     is_new_worker: bool = False
     has_indices: bool = False

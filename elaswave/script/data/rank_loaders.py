@@ -15,9 +15,9 @@ If the loaders have no length, unequal numbers of batches show only at the epoch
 sampler repeats to fill an epoch count, as under torchrun.
 
 The framework calls the loader's `set_epoch`, or that of its `sampler`. A loader that a survivor makes lacks what hooks
-have changed in the first one, and a count of its own iterations. The survivor warns if that shows in the epoch's first
-batch. A replacement warns if the loader continues one iterator from epoch to epoch, as that of uni2ts does; it begins
-that iterator anew, as a resume under torchrun would.
+have changed in the first one, and a count of its own iterations. If that shows in the epoch's first batch, the job
+saves and ends. If the loader carries a state from epoch to epoch, as that of uni2ts does, a replacement reads the
+earlier epochs again. A resumed run begins with a new loader, as under torchrun.
 
 A subclass with its own `__iter__` is read from the start of the epoch, as every batch comes from that method. Its
 loader processes start anew in each epoch.
@@ -31,15 +31,14 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.base.log import worker_log
-from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.script.data.batches import Batches, digest_with_objects
 from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.own_iteration import IteratedLoader, has_own_iteration
 from elaswave.script.data.prefetching import Upcoming
 from elaswave.script.data.rank_data import RankData
-from elaswave.script.data.streams import Stream, no_batches_error
+from elaswave.script.data.streams import Stream, identity_of_stream, no_batches_error
 from elaswave.script.data.whole_stream import WholeStream
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, key_of, restoring
 
@@ -50,13 +49,8 @@ UNREPEATABLE = (
     "make its iterator and its random generators in __iter__, from a seed",
 )
 HAS_CHANGED = (
-    "the script's loader has changed since it was made, and the one that this worker makes for rank {rank} lacks that "
-    "change. From epoch {epoch} on, that rank may get other batches than without a failure; see "
-    "docs/differences.md#data"
-)
-LACKS_EPOCHS = (
-    "the script's loader carries a state from one epoch to the next, and this new worker has not read earlier ones. "
-    "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/differences.md#data"
+    "has changed since it was made, so no worker can make it for a rank that has none",
+    "resume with a worker for each rank, and keep no state in the loader but what its set_epoch gets",
 )
 
 
@@ -116,25 +110,29 @@ class RankReader:
             with self._as_rank():
                 self._indexed = Batches(loader, seed, upcoming or (lambda _: iter(())), is_of_rank=True)
         elif isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
-            self.stream = WholeStream(loader, seed, per_step, self._set_epoch)
+            resumable = InterleavedLoader(loader, seed) if data.are_alike and can_interleave(loader) else None
+            self.stream = WholeStream(loader, seed, per_step, self._set_epoch, resumable)
         else:
             iterated = IteratedLoader(loader, seed, self._set_epoch)
             unbatched = DataLoader(iterated, batch_size=None, collate_fn=lambda batch: batch)
             self.stream = WholeStream(unbatched, seed, per_step, iterated.set_epoch)
 
-    def size(self, epoch: int, needed: range) -> int:
-        """Return the number of batches in an epoch. It is exact at least if the epoch ends with the `needed` ones."""
+    def size(self, epoch: int, needed: range, round_size: int = 1) -> int:
+        """Return the number of batches in an epoch; see `WholeStream.size`."""
         with self._as_rank():
             if self.stream is None:
                 self._begin_epoch(epoch)
                 return self._indexed.size(epoch, needed) or 0
-            declared_size = self._data.length or ENDLESS * max(1, len(needed))
-            if not needed or needed.start >= declared_size:
-                return declared_size
-            batches_seen = needed.start + self.stream.num_left(
-                (epoch, needed.start), min(len(needed) + 1, declared_size - needed.start)
-            )
-        return batches_seen if batches_seen <= needed.stop else declared_size
+            return self.stream.size(epoch, needed, self._data.length, round_size)
+
+    def read_past(self, epochs: int) -> None:
+        """Read the first epochs of a loader without indices, for the state that this leaves in it."""
+        assert self.stream is not None
+        for epoch in range(epochs):
+            number = 0
+            while number < self.size(epoch, range(number, number + 1)):
+                number += 1
+                self.stream.begin_step((epoch, number))
 
     def get(self, position: BatchPosition) -> Any:
         """Return a batch of this rank's loader by (epoch, number); raise an error if the loader ends before it."""
@@ -144,7 +142,7 @@ class RankReader:
             if self.stream is None:
                 self._begin_epoch(epoch)
                 return (self._indexed.get if self._is_prefetched else self._indexed.get_without_processes)(position)
-            if self._data.repeats or self.stream.has_batch(position):
+            if self.stream.has_batch(position):
                 return self.stream.get(position)
         loader = self._data.own_loader
         raise NotElastic("the training loader", type(loader).__name__, *UNEVEN) if number else no_batches_error(loader)
@@ -163,31 +161,58 @@ class InterleavedRanks(Stream):
 
     is_read_by_all = False
 
-    def __init__(self, data: RankData, seed: int, upcoming: Upcoming, per_step: int) -> None:
-        """Set up the round-robin reading of the ranks' loaders; each is opened when its first batch is needed."""
+    def __init__(
+        self,
+        data: RankData,
+        seed: int,
+        upcoming: Upcoming,
+        per_step: int,
+        limit: int | None = None,
+        round_size: int = 1,
+    ) -> None:
+        """Set up the round-robin reading of the ranks' loaders; each is opened when its first batch is needed.
+
+        `limit` and `round_size` are those of `Batches`; the latter counts the batches of one rank.
+        """
         super().__init__()
-        self._data = data
+        self._data = data if limit is None else replace(data, length=min(data.length or limit, limit // data.ranks))
+        self._round_size = round_size
         self._seed = seed
         self._upcoming = upcoming
         self._per_step = per_step
+        self._epoch = -1
         self._readers = dict[int, RankReader]()
         self._present_rank = data.own_rank  # whose loader tells where the epoch ends
         self._last_round: int | None = None  # batches per rank in the epoch, if it ends in the present step
         self._own_beginning = -1, ""  # an epoch, and the digest of its first batch in the script's own loader
-        self._compared_epoch: float = -1
+        self._compared_epoch = -1
         self._is_in_steps = False
         self._may_lack_epochs = data.is_new_worker and not data.has_indices
         self.bookmarks = {}
 
-    def size(self, epoch: int, needed: range) -> int | None:
-        """Return an epoch's number of batches over all ranks, judged by one rank's loader; None if it has no end."""
-        if self._data.repeats:
-            return None
+    def size(self, epoch: int, needed: range) -> int:
+        """Return an epoch's number of batches over all ranks, judged by one rank's loader."""
+        if needed:
+            self._begin_epoch(epoch)
         ranks = self._data.ranks
         rounds = range(needed.start // ranks, needed.stop // ranks)
-        size = self._reader_of(self._present_rank).size(epoch, rounds)
+        size = self._reader_of(self._present_rank).size(epoch, rounds, self._round_size)
         self._last_round = size if size <= rounds.stop else None
         return size * ranks
+
+    def _begin_epoch(self, epoch: int) -> None:
+        """Bring the loaders to an epoch, unless they are there.
+
+        Those of further ranks are made anew, as the script may have changed the data from which it makes them.
+        """
+        if epoch == self._epoch:
+            return
+        self._epoch = epoch
+        for rank in self._readers.keys() - {self._data.own_rank}:
+            self._readers.pop(rank).close()
+        if self._may_lack_epochs:
+            self._may_lack_epochs = False
+            self._read_earlier_epochs(epoch)
 
     def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
         """Let the readers drop the batches of earlier steps, and close those of ranks that others compute now."""
@@ -203,17 +228,14 @@ class InterleavedRanks(Stream):
     def get(self, position: BatchPosition) -> Any:
         """Return global batch `n` of an epoch, which is batch `n // ranks` of the loader of rank `n % ranks`.
 
-        It warns if a loader that was rebuilt after a failure may give other batches than the original.
+        Raises NotElastic if a loader that was rebuilt after a failure would give other batches than the original.
         """
         epoch = position[0]
         number, rank = divmod(position[1], self._data.ranks)
         if self._is_in_steps:  # a replay needs only some batch
             self._present_rank = rank
-            if self._may_lack_epochs:
-                self._may_lack_epochs = False
-                self._warn_of_unread_epochs(epoch, rank)
             if not self._is_own(rank) and epoch > self._compared_epoch:
-                self._compare_own_loader(epoch, rank)
+                self._compare_own_loader(epoch)
         batch = self._reader_of(rank).get((epoch, number))
         if self._is_own(rank) and not number and self._own_beginning[0] != epoch:
             self._own_beginning = epoch, digest_with_objects(batch)
@@ -222,19 +244,23 @@ class InterleavedRanks(Stream):
     def _is_own(self, rank: int) -> bool:
         return rank == self._data.own_rank and self._data.reads_own
 
-    def _warn_of_unread_epochs(self, epoch: int, rank: int) -> None:
-        """Warn if a loader's batches depend on its earlier iterations, which only the failed worker has made."""
-        if epoch and not self.bookmarks.get(str(rank)):
-            first_digest = partial(
-                _first_batch_digest, self._data, _make_loader_for_rank(self._data, rank), rank, self._seed, epoch
-            )
-            if first_digest() != first_digest():  # two iterations over the same loader
-                worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
+    def _read_earlier_epochs(self, epoch: int) -> None:
+        """Read the epochs that only the failed worker has read, if the loader's batches depend on its iterations."""
+        data = self._data
+        rank = data.own_rank
+        if not epoch or self.bookmarks.get(str(rank)):
+            return
+        first_digest = partial(_first_batch_digest, data, _make_loader_for_rank(data, rank), rank, self._seed, epoch)
+        if first_digest() != first_digest():  # two iterations over the same loader
+            self.close()
+            loader = _make_loader_for_rank(data, rank)  # the replay has read the script's own
+            self._readers[rank] = RankReader(data, loader, rank, self._seed, self._per_step // data.ranks)
+            self._readers[rank].read_past(epoch)
 
-    def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
-        """Warn, once, if a rebuilt loader has another first batch in this epoch than the one that the script holds.
+    def _compare_own_loader(self, epoch: int) -> None:
+        """Raise NotElastic if a rebuilt loader has another first batch in this epoch than the script's own.
 
-        The script has then changed its loader, and the loader that is rebuilt for `other_rank` lacks that change.
+        The script has then changed its loader, and one that is rebuilt for another rank lacks that change.
         """
         data = self._data
         first_digest = partial(_first_batch_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
@@ -244,8 +270,7 @@ class InterleavedRanks(Stream):
             self._own_beginning = epoch, first_digest(data.own_loader)
         self._compared_epoch = epoch
         if first_digest(_make_loader_for_rank(data, data.own_rank)) != self._own_beginning[1]:
-            self._compared_epoch = float("inf")  # never compare again
-            worker_log.warning(HAS_CHANGED.format(rank=other_rank, epoch=epoch))
+            raise NotElastic("the training loader", type(data.own_loader).__name__, *HAS_CHANGED)
 
     def _reader_of(self, rank: int) -> RankReader:
         """Return the reader of a rank's loader; on first use, create it at that rank's last saved read position."""
@@ -302,18 +327,21 @@ class RankBatches(Batches):
 
     def _open_stream(self) -> InterleavedRanks:
         data: Any = self.loader.dataset
-        return InterleavedRanks(data, self._seed, self._upcoming, self._per_step)
+        return InterleavedRanks(data, self._seed, self._upcoming, self._per_step, self._limit, self._round_size)
 
     def size(self, epoch: int, needed: range = range(0)) -> int | None:
         return self.stream.size(epoch, needed)
 
     def identity(self) -> str:
+        """Return the digest of rank 0's first batch; for a stream that no rank divides, only the name of its class."""
+        data: Any = self.loader.dataset
+        dataset = getattr(data.own_loader, "dataset", None)
+        return identity_of_stream(dataset) if data.are_alike and isinstance(dataset, IterableDataset) else data.digest
+
+    def digest_of_beginning(self, epoch: int) -> str:
         """Return the digest of rank 0's first batch. It differs between workers if the script has stored its rank."""
         data: Any = self.loader.dataset
         return data.digest
-
-    def digest_of_beginning(self, epoch: int) -> str:
-        return self.identity()
 
     def resume(self, state: Any) -> None:
         self.stream.resume(state.get("stream"))

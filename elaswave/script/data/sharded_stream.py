@@ -6,9 +6,8 @@ batches come from the lanes in turn, whichever worker reads them. The order of s
 without a shuffle buffer. If a function in `map(batched=True)` draws random numbers, a worker that takes over a lane
 reads it from the start.
 
-Each lane restarts by itself, so only lanes with equally many samples restart together. The job warns of that once:
-after its first step if the shards don't divide evenly among the lanes, and otherwise when one lane has restarted and
-another is more than a batch from its end.
+Each lane restarts by itself, so only lanes with equally many samples restart together. The job saves and ends when one
+lane has restarted and another is more than a batch from its end.
 
 If Accelerate or the Trainer divides a stream by its shards, all ranks share the remaining batches once one rank's
 shards have ended.
@@ -45,6 +44,11 @@ SHARDABLE_PARTS = {
     *("MappedExamplesIterable", "FilteredExamplesIterable", "FormattedExamplesIterable"),
 }
 """Parts of a `datasets` stream that can be sharded, and resumed exactly from a state."""
+UNEVEN = (
+    "is read in groups of shards, one of which has started over while another has samples left",
+    "give all shards equally many samples, call the stream's shuffle(), or leave out steps= and write one loop for "
+    "each pass",
+)
 ENDED = "ended"  # in place of the state of a lane that doesn't start over
 
 
@@ -84,13 +88,10 @@ class ShardedStream(Stream):
 
     The shards are assigned to lanes. Batch `n` comes from lane `n % lanes`, so a worker with the same share of every
     step keeps the same lanes. Their number depends on the data and the size of a step, never on the workers. A lane
-    starts over when its shards end, so a shorter one repeats its samples before the others have given all of theirs.
+    starts over when its shards end, which is refused if the others haven't given all of their samples.
 
     Every few steps, workers tell each other the positions of their lanes, and one that takes over a lane reads on from
     there. This must be exact, so data of unknown kinds, or with a shuffle buffer, is read whole by every worker.
-
-    Attributes:
-        imbalance: how the lanes are known to differ in length, for the user; empty if they aren't.
     """
 
     is_read_by_all = False
@@ -101,8 +102,7 @@ class ShardedStream(Stream):
         `upcoming` tells which batches to prefetch.
         """
         super().__init__()
-        shards = loader.dataset.num_shards
-        self.imbalance = f"{shards} shards don't divide evenly among {lanes} lanes" if shards % lanes else ""
+        self._name = type(loader.dataset).__name__
         self._lead = LaneProgress(passes=0, batches=0)  # of the first lane that has begun the latest pass
         self._news = dict[str, Any]()
         self._reader = LaneReader(loader, seed, lanes)
@@ -118,7 +118,7 @@ class ShardedStream(Stream):
             batches_before, index = divmod(position[1], self._num_lanes)
             if state:
                 self._new_bookmarks[str(index)] = [position[0], *state]
-            if self._num_lanes > 1 and not self.imbalance:
+            if self._num_lanes > 1:
                 self._note_progress(LaneProgress(passes - position[0], batches_before))
         return self._batches[position]
 
@@ -142,14 +142,14 @@ class ShardedStream(Stream):
     def learn(self, reports: Sequence[Any]) -> None:
         """Merge all workers' reports: keep the last two read positions of each lane (group of shards) to resume from.
 
-        It also notes if the lanes turn out to differ in length, for a warning.
+        Raises NotElastic if the lanes turn out to differ in length, as the shorter ones would be trained more often.
         """
         for bookmarks, news in filter(None, reports):
             for lane, state in bookmarks.items():
                 # a lost worker's batches may start before the last state
                 self.bookmarks[lane] = [*self.bookmarks.get(lane, []), state][-2:]
             if "lags" in news:
-                self.imbalance = f"one of {self._num_lanes} lanes has started over while another has samples left"
+                raise NotElastic("loader.dataset", self._name, *UNEVEN)
             if "lead" in news and news["lead"][0] > self._lead.passes:
                 self._lead = LaneProgress(*news["lead"])
         self._new_bookmarks = {}

@@ -33,6 +33,10 @@ def no_batches_error(data: Any) -> ConfigError:
     return ConfigError("loader", type(data).__name__, "has no batches; check that the data is there")
 
 
+def identity_of_stream(data: Any) -> str:
+    return f"{type(data).__name__} (iterable)"
+
+
 class Stream:
     """Batches of iterable data by number.
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset, get_worker_info
 
+from elaswave.config import ENDLESS
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.prefetching import LoaderProcessInit
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
@@ -42,6 +43,7 @@ class WholeStream(Stream):
         self._data = loader.dataset
         self._seed = seed
         self._set_epoch = set_epoch
+        self._per_step = per_step
         self._report_every = REPORT_EVERY * per_step
         self._seeded_data: Any = resumable
         if _has_state(loader) and is_resumable(self._data):
@@ -80,6 +82,21 @@ class WholeStream(Stream):
         """Return the number of batches to the end of this pass, up to `limit`. No other pass follows."""
         self._first_needed = position
         return self._read_ahead(position, limit)
+
+    def size(self, epoch: int, needed: range, length: int | None = None, round_size: int = 1) -> int:
+        """Return the number of batches in an epoch that is one pass; exactly, if it ends with the `needed` ones.
+
+        The epoch ends after `length` batches at the latest. If the pass ends sooner, it has only whole rounds of
+        `round_size` batches.
+        """
+        size_max = length or ENDLESS * self._per_step
+        if not needed or needed.start >= size_max:
+            return size_max
+        limit = min(len(needed) + round_size, size_max - needed.start)
+        batches_seen = needed.start + self.num_left((epoch, needed.start), limit)
+        if batches_seen < size_max:
+            batches_seen -= batches_seen % round_size
+        return batches_seen if batches_seen <= needed.stop else size_max
 
     def _read_ahead(self, position: BatchPosition, limit: int) -> int:
         """Read up to `limit` batches of this pass from a position on, and return how many it has."""
@@ -133,7 +150,7 @@ class WholeStream(Stream):
     def _begin_pass(self) -> Iterator[Any]:
         """Read the data from its start; `set_epoch` gives shuffled data another order in each pass."""
         self._set_epoch(self._passes)
-        if self._seeded_data is not None:
+        if isinstance(self._seeded_data, SeededSamples):
             self._seeded_data.passes = self._passes
         self._passes += 1
         return iter(self._loader)

@@ -36,6 +36,7 @@ class LoopKind:
             framework doesn't call it.
         reordered: returns for a seed a loader whose sampler replaces the script's; only its order is used.
         streams_of_ranks: the part of the loader's stream that each rank reads; empty if they take turns in all of it.
+        round_size: a stream that ends before the epoch's limit loses its last batches, unless they are so many.
         as_rank: returns for a batch's number the context in which the batch is loaded.
         loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
         batches_by_substep: each substep of a trainer that generates is a batch of its own. A run keeps this, too.
@@ -50,6 +51,7 @@ class LoopKind:
     dataset_epoch: Callable[[int], int] | None = None
     reordered: Callable[[int], DataLoader] | None = None
     streams_of_ranks: Sequence[Any] = ()
+    round_size: int = 1
     as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
     loads_by_rank: bool = False
     batches_by_substep: bool = False

@@ -281,9 +281,11 @@ class Loop:
         assert self.cursor.next_batch is not None
         epoch, number = self.cursor.next_batch
         while epoch != self.data.epochs.stop_epoch:
+            needed = range(0)  # no stream is read on after the last step
             if self.member.step != self.data.epochs.final_step:
                 self.data.batches.begin_epoch(epoch)
-            size = request.limited(self.data.batches.size(epoch, range(number, number + request.batches_per_step)))
+                needed = range(number, number + request.batches_per_step)
+            size = request.limited(self.data.batches.size(epoch, needed))
             if size is None or number < size:
                 break
             if not size and self.data.epochs.stop_epoch is None:
@@ -411,7 +413,6 @@ class Loop:
         hints = self.checks.hints
         if self.engine.computes_alone:
             hints.tell_of_idle_workers(len(self.workers.ids), self.data.epochs.batches_per_step)
-        hints.tell_of_uneven_lanes(self.data.batches)
         hints.refuse_lost_buffers(self.buffers, len(step.batches), self.status.kind.data_ranks)
         if not (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))):
             hints.tell_of_nonfinite_weights(step.number)

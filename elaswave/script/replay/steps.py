@@ -222,7 +222,8 @@ class ReplayedSteps:
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
-            is_epoch_over = step.ends_epoch and not loop.data.batches.stream  # which a later loop may read on
+            batches = loop.data.batches
+            is_epoch_over = step.ends_epoch and (batches.has_epochs or not batches.stream)  # else a later loop reads on
             loop.move_to(step.number, next_batch=(step.epoch + 1, 0) if is_epoch_over else step._next_batch)
             loop.member.set_loss(step.means.get("loss", math.nan))
 

@@ -532,10 +532,6 @@ def test_lightning_takes_iterable_data_when_it_knows_how_much_an_epoch_is():
             ),
             r"Trainer\(reload_dataloaders_every_n_epochs\) = 1: is elastic only for .* data with a length",
         ),
-        (
-            lambda: trainer("elaswave").fit(lightning_module(), DataLoader(Rows(), 4)),
-            r"say how many batches an epoch has: Trainer\(limit_train_batches=...\)",
-        ),
     ],
 )
 def test_what_is_not_elastic_is_refused_with_the_remedy(start, told):

@@ -144,7 +144,7 @@ def test_an_optimizer_that_calls_its_closure_again_gets_the_whole_step_again():
 def test_a_validation_between_accumulated_batches_waits_for_their_step(told):
     module = fit(val_check_interval=0.25, max_epochs=1)
     assert [call[2] + 1 for call in calls_of(module, "validation")] == [6, 9, 12, 16]
-    assert "comes to 4 batches" in told[0]
+    assert "'4 batches': ends between two accumulated batches" in told[0]
 
 
 def test_a_stop_and_a_timed_checkpoint_wait_for_it_too(tmp_path):

@@ -149,6 +149,17 @@ def test_an_older_run_of_accelerate_has_the_calls_from_its_first_step_on(tmp_pat
         assert [script.train(1), script.train()] == [[1], [2, 2]]
 
 
+@pytest.mark.parametrize(("steps", "expected"), [(1, [[0], [1, 1]]), (2, [[1, 1], [2, 2]])])
+def test_a_stateful_loader_of_accelerate_goes_on_within_its_epoch(steps, expected, tmp_path):
+    config = accelerate.DataLoaderConfiguration(use_stateful_dataloader=True)
+    with Script(Epochs(), dataloader_config=config) as script:
+        folders = (tmp_path / str(step) for step in (1, 2))
+        script.train(after_step=lambda: not script.accelerator.save_state(next(folders)))
+    with Script(Epochs(), dataloader_config=config) as script:
+        script.accelerator.load_state(tmp_path / str(steps))
+        assert [script.train(), script.train()] == expected
+
+
 def test_a_trainer_calls_it_once_for_each_epoch_that_it_trains(tmp_path):
     def calls(resume=None, sampling="sequential"):
         data = Epochs()

@@ -119,6 +119,8 @@ class BatchwiseTraining:
         self._batches: Any = iter(())
         self._is_step_untouched = False  # no batch of the present step is finished yet
         self._next_batch: Any = NO_BATCH
+        self.has_stateful_loaders = False  # a resumed run goes on within its epoch, although the script skips nothing
+        self._skipped = 0  # a rank's batches before the first one of the script's present loop
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
         self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
         self._open_epoch: Callable[[], Epoch | None] = lambda: None
@@ -182,6 +184,9 @@ class BatchwiseTraining:
             skipped: how many batches the script leaves out at the start, counted for one worker.
         """
         role.end_main_tasks()
+        if self._unfinished is None:
+            self._skipped = skipped or (self.position.rounds_before_resume if self.has_stateful_loaders else 0)
+        skipped = self._skipped
         left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, number, skipped))
         self._unfinished = None
         if left_loop is None and (open_epoch := self._open_epoch()) is not None:

@@ -7,8 +7,7 @@ the default random one does; with one worker, always. Accelerate does the same f
 loops that ran to their end, or takes `loader.set_epoch`. Lightning and Fabric don't call it. New workers and resumed
 runs make the same calls.
 
-Two things differ from torchrun. After `load_state`, Accelerate continues its count of epochs. With Lightning, a stream
-gets the number of each pass.
+After `load_state`, Accelerate continues its count of epochs, unlike under torchrun.
 """
 
 from collections.abc import Mapping

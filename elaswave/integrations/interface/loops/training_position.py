@@ -29,6 +29,12 @@ class TrainingPosition:
         self._epochs_begun = 0
         self._resumed_state: dict[str, Any] | None = None
 
+    @property
+    def rounds_before_resume(self) -> int:
+        """A rank's batches before the checkpoint that the next loop resumes; 0 unless that lies within an epoch."""
+        saved = self._resumed_state or {}
+        return saved["place"][1] // self._training.data_ranks if saved.get("is_within_epoch") else 0
+
     def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
         """Return the next epoch's number, and move the loader to a checkpoint's position, or `skipped` batches in.
 
@@ -63,6 +69,7 @@ class TrainingPosition:
         position = job_state.pop("position") or {"step": 0}
         return {
             "epochs": self._epochs_begun,
+            "is_within_epoch": training.is_training and not training.is_in_last_round,
             "counted": [training.data_ranks, training.accumulate],
             **training.loader_epochs.state(),
             **job_state,

@@ -5,8 +5,6 @@ from typing import ClassVar
 
 from elaswave.base.log import Notices
 from elaswave.config import Numerics
-from elaswave.script.data.batches import Batches
-from elaswave.script.data.sharded_stream import ShardedStream
 from elaswave.script.kept import KeptObjects
 from elaswave.script.loop.buffers.buffers import Buffers
 from elaswave.script.loop.status import LoopStatus
@@ -17,11 +15,6 @@ from elaswave.state.numerics.scales import coarse_sums_warning
 from elaswave.state.placeholders import is_sharded
 
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
-UNEVEN_LANES = (
-    "the stream is read in lanes, each of which starts over by itself, and {imbalance}. Samples of shorter lanes are "
-    "repeated before those of longer ones have come once, so the training may skip some. Give all lanes equally "
-    "many samples, or leave out steps= and write one loop for each pass; see docs/loop.md#streams"
-)
 BUFFERS_OF_FIRST = Loss(
     "the script has set broadcast_buffers=False, but after each step every rank gets rank 0's {}",
     "Leave that option out",
@@ -78,12 +71,6 @@ class Hints:
                 "step.total(name) or step[name] after it"
             )
             self.tell("counted", text)
-
-    def tell_of_uneven_lanes(self, batches: Batches) -> None:
-        """Warn if a stream is read in lanes (groups of its shards) of unequal length, so that some samples repeat."""
-        stream = batches.stream
-        if isinstance(stream, ShardedStream) and stream.imbalance:
-            self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance))
 
     def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
         """Warn if a step has so many batches that compact gradient sums keep too few bits."""

@@ -12,7 +12,7 @@ from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.data.batches import Batches, SeededBatches
 from elaswave.script.data.interleaved import ProcessReader
 from elaswave.script.data.sharded_stream import ShardedStream
@@ -55,6 +55,10 @@ def rows(shards=4, size=50):
     return datasets.Dataset.from_dict({"a": list(range(size))}).to_iterable_dataset(num_shards=shards)
 
 
+def even():
+    return rows(size=52)
+
+
 def noisy(row):
     return {"b": row["a"] + torch.rand(()).item()}
 
@@ -72,9 +76,9 @@ def ahead(place):
     [
         (lambda processes: stateful.StatefulDataLoader(Numbers(), 4, num_workers=processes), WholeStream, True),
         (lambda processes: stateful.StatefulDataLoader(Plain(), 4, num_workers=processes), WholeStream, True),
-        (lambda processes: DataLoader(rows().map(noisy), 4, num_workers=processes), ShardedStream, True),
+        (lambda processes: DataLoader(even().map(noisy), 4, num_workers=processes), ShardedStream, True),
         (
-            lambda processes: DataLoader(rows().map(many_noisy, batched=True, batch_size=3), 4, num_workers=processes),
+            lambda processes: DataLoader(even().map(many_noisy, batched=True, batch_size=3), 4, num_workers=processes),
             ShardedStream,
             False,
         ),
@@ -255,26 +259,24 @@ def test_a_framework_that_has_begun_with_lanes_goes_on_in_its_loaders_order():
 
 
 @pytest.mark.parametrize(
-    ("sizes", "steps", "told"),
+    ("sizes", "steps", "is_refused"),
     [
-        ((60, 6), 8, "one of 2 lanes has started over while another has samples left"),
-        ((60, 0), 3, "one of 2 lanes has started over"),
-        ((8, 8, 8), 1, "3 shards don't divide evenly among 2 lanes"),
-        ((60, 6), 3, ""),
-        ((8, 8), 20, ""),
-        ((8, 9), 7, ""),
-        ((9,), 20, ""),
+        ((60, 6), 8, True),
+        ((60, 0), 3, True),
+        ((8, 8, 8), 8, True),
+        ((8, 8, 8), 4, False),
+        ((60, 6), 3, False),
+        ((8, 8), 20, False),
+        ((8, 9), 7, False),
+        ((9,), 20, False),
     ],
 )
-def test_lanes_that_repeat_samples_before_others_have_ended_say_so_once(sizes, steps, told, capsys):
+def test_lanes_that_would_repeat_samples_before_others_have_ended_are_refused(sizes, steps, is_refused):
     net = nn.Linear(1, 1)
-    with joined(net) as job:
+    with pytest.raises(NotElastic, match="has started over") if is_refused else nullcontext(), joined(net) as job:
         for step in job.steps(DataLoader(in_files(*sizes), 2), batches_per_step=2, steps=steps):
             for batch in step:
                 net(batch["a"].float()[:, None]).mean().backward()
-    shown = capsys.readouterr().err
-    assert shown.count("is read in lanes") == shown.count("leave out steps=") == bool(told)
-    assert told in shown
 
 
 def train(loader, state=None, stop=None, **length):

@@ -1,5 +1,6 @@
 """Each rank's own loader gives the same batches in whichever worker, which reads no more of it than it needs."""
 
+import copy
 import itertools
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -10,7 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from elaswave.errors import NotElastic
-from elaswave.script.data import own_iteration, rank_loaders
+from elaswave.script.data import own_iteration
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import InterleavedRanks, compared
@@ -26,13 +27,13 @@ def as_rank(rank):
     seen.rank = before
 
 
-def loaders_of(make, own_rank=0, repeats=False, **more):
+def loaders_of(make, own_rank=0, limit=None, **more):
     with as_rank(own_rank):
         own = make()
-    options = {"as_rank": as_rank, "set_epoch": lambda *_: None, "length": None, "repeats": repeats, **more}
+    options = {"as_rank": as_rank, "set_epoch": lambda *_: None, "length": None, **more}
     data = compared(RankData(ranks=RANKS, own_loader=own, own_rank=own_rank, make=make, **options))
     seen.rows = []
-    return InterleavedRanks(data, 7, lambda _: iter(()), RANKS), own
+    return InterleavedRanks(data, 7, lambda _: iter(()), RANKS, limit), own
 
 
 def take(loaders, step, rank):
@@ -88,7 +89,7 @@ def test_a_loader_with_indices_is_taken_over_without_its_earlier_batches():
 
 @pytest.mark.filterwarnings("ignore:.set_vital")
 def test_a_stateful_stream_is_taken_over_from_the_failed_workers_bookmark():
-    failed, survivor = (loaders_of(lambda: StatefulDataLoader(Resumable()), rank, True)[0] for rank in (1, 0))
+    failed, survivor = (loaders_of(lambda: StatefulDataLoader(Resumable()), rank)[0] for rank in (1, 0))
     for step in range(100):
         take(failed, step, 1), take(survivor, step, 0)
         reports = [survivor.report(), failed.report()]
@@ -124,12 +125,11 @@ def test_a_subclass_with_a_generator_has_the_same_epoch_in_a_worker_that_has_not
     assert torch.equal(healthy.get((1, 4)), survivor.get((1, 4)))
 
 
-def test_a_job_that_loads_by_indices_warns_of_a_loaders_own_iteration(monkeypatch):
-    warnings = []
-    monkeypatch.setattr(own_iteration.log, "warning", warnings.append)
-    for kind in (DataLoader, curriculum(DataLoader), curriculum(DataLoader)):
-        Batches(kind(Rows()), 0, lambda _: iter(()))
-    assert [text.partition(",")[0] for text in warnings] == ["Curriculum has its own iteration"]
+@pytest.mark.filterwarnings("ignore:.set_vital")
+@pytest.mark.parametrize("base", [DataLoader, StatefulDataLoader])
+def test_a_job_that_loads_by_indices_refuses_a_loaders_own_iteration(base):
+    with pytest.raises(NotElastic, match=r"Curriculum.*has its own iteration"):
+        Batches(curriculum(base)(Rows()), 0, lambda _: iter(()))
 
 
 def test_ranks_that_shuffle_the_same_data_get_orders_of_their_own_in_any_worker():
@@ -153,14 +153,29 @@ def test_a_loader_that_cannot_be_read_again_is_refused():
         loaders_of(lambda: counter)
 
 
-@pytest.mark.parametrize("offset", [0, 5])
-def test_a_survivor_warns_once_if_the_script_has_changed_its_own_loader(offset, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(rank_loaders.worker_log, "warning", warnings.append)
+def test_a_survivor_refuses_another_rank_if_the_script_has_changed_its_own_loader():
     loaders, own = loaders_of(Strided)
-    own.offset = offset
-    assert [take(loaders, 0, 0), take(loaders, 1, 1), take(loaders, 2, 1)] == [offset, 4, 7]
-    assert len(warnings) == bool(offset)
+    own.offset = 5
+    assert take(loaders, 0, 0) == 5
+    with pytest.raises(NotElastic, match="has changed since it was made"):
+        take(loaders, 1, 1)
+
+
+def read_epoch(loaders, epoch, rank, rounds=2):
+    batches = []
+    for start in range(0, rounds * RANKS, RANKS):
+        loaders.size(epoch, range(start, start + RANKS))
+        loaders.begin_step((epoch, start))
+        batches.append(loaders.get((epoch, start + rank)))
+    return batches
+
+
+def test_a_survivor_makes_another_ranks_loader_from_the_data_of_each_epoch():
+    shared = Strided()
+    loaders, own = loaders_of(lambda: copy.copy(shared))
+    assert read_epoch(loaders, 0, 1) == [1, 4]
+    own.offset = shared.offset = 100
+    assert read_epoch(loaders, 1, 1) == [101, 104]
 
 
 class Continuing:
@@ -171,14 +186,15 @@ class Continuing:
         return itertools.islice(self.rows, 4)
 
 
-@pytest.mark.parametrize(
-    ("kind", "epoch", "is_new", "count"),
-    [(Continuing, 1, True, 1), (Continuing, 0, True, 0), (Continuing, 1, False, 0), (Strided, 1, True, 0)],
-)
-def test_a_new_worker_warns_once_if_its_loader_depends_on_earlier_epochs(kind, epoch, is_new, count, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(rank_loaders.worker_log, "warning", warnings.append)
-    loaders, _ = loaders_of(kind, is_new_worker=is_new)
-    loaders.begin_step((epoch, 0))
-    assert [loaders.get((epoch, number)) for number in (0, RANKS)] == [0, RANKS]
-    assert len(warnings) == count
+@pytest.mark.parametrize("rounds", [2, 4])
+def test_a_new_worker_has_the_batches_of_a_loader_that_depends_on_earlier_epochs(rounds):
+    limit = rounds * RANKS if rounds < 4 else None
+    healthy, new = (loaders_of(Continuing, limit=limit, is_new_worker=is_new)[0] for is_new in (False, True))
+    epochs = [read_epoch(healthy, epoch, 0, rounds) for epoch in range(3)]
+    new.get((2, 0))  # as its replay does
+    assert read_epoch(new, 2, 0, rounds) == epochs[2] != epochs[0]
+
+
+def test_a_new_worker_reads_no_earlier_epoch_of_other_loaders():
+    assert read_epoch(loaders_of(Strided, is_new_worker=True)[0], 50, 0) == [0, 3]
+    assert len(seen.rows) <= 5
