@@ -66,8 +66,7 @@ These toolkits have also run on two CPU workers, but are not part of `make toolk
   in a tiny model's averaged weights. Only its main worker has those weights, so above 1 MB they start over if that
   worker fails.
 - open-instruct e6c3044 is elastic, as `finetune.py` with ZeRO-3.
-- uni2ts 8d2a08d is elastic in pre-training, where a replacement gets the job's seed. Its loader carries state between
-  epochs, so the replaced rank may get other batches, and ElasWave warns.
+- uni2ts 8d2a08d is elastic in pre-training, where a replacement gets the job's seed.
 - FlagEmbedding 1.4.2 with `negatives_cross_device` falls back, as its model stores its rank. It doesn't resume by
   itself, so the job is stopped after a failure, where torchrun trains again from step 1.
 - alignment-handbook 925acdf and open-r1 1416fa0 with DDP fall back, as they pin transformers 4. On CPUs, that release
