@@ -1,15 +1,20 @@
-"""Blends data sets by weights. Source and sample follow from the seed and the position alone.
+"""Blends data sets by weights. Source and sample follow from the seed and the position.
 
-The first source takes its share of all positions, evenly spaced; the second its share of the remaining ones, and so on.
-So any stretch of a training has the weights' proportions, within a few samples. Each source is read in its own epochs.
+The sources are the leaves of a Huffman tree, and each fork deals its positions evenly to its two sides. In any stretch
+of positions a fork is off by less than one, of which a source feels only its share. The weights on the way to the root
+grow like Fibonacci's numbers, so a source is off by less than 1 + 1 + 1/2 + 1/3 + 1/5 + ..., which is below 3.4.
+
+Each source is read in its own epochs. The order of the sources doesn't depend on how much of each has been read, so a
+training can go on from any counts.
 """
 
 import hashlib
+import heapq
 from bisect import bisect_right
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -17,8 +22,37 @@ from elaswave.base.splitmix import mix
 from elaswave.engines.pipeline.data.microbatch import shuffled_index
 
 
+class _Fork(NamedTuple):
+    """Gives `share` of every `whole` positions to `left`, and the others to `right`; a leaf is a source's number."""
+
+    left: "_Fork | int"
+    right: "_Fork | int"
+    share: int
+    whole: int
+
+    def left_of(self, positions: int) -> int:
+        """Return how many of the first positions go to the left."""
+        return (positions * self.share + self.whole // 2) // self.whole
+
+
+def _tree_of(weights: Sequence[Fraction]) -> _Fork | int:
+    """Join the two lightest sources or forks until one is left; the side with the earlier source is the left one."""
+    trees: list[tuple[Fraction, int, _Fork | int]] = [(weight, number, number) for number, weight in enumerate(weights)]
+    heapq.heapify(trees)
+    while len(trees) > 1:
+        pair = heapq.heappop(trees), heapq.heappop(trees)
+        (weight, number, left), (other_weight, _, right) = sorted(pair, key=lambda tree: tree[1])
+        total = weight + other_weight
+        heapq.heappush(trees, (total, number, _Fork(left, right, *(weight / total).as_integer_ratio())))
+    return trees[0][2]
+
+
 class Blend:
-    """The samples of some data sets, one set after the other, and the order in which a training reads them."""
+    """The samples of some data sets, one set after the other, and the order in which a training reads them.
+
+    Attributes:
+        leads: by how many samples each source is ahead of a training that had this order from its start; or empty.
+    """
 
     repeatable = True
 
@@ -26,9 +60,9 @@ class Blend:
         """Join the data sets; each gets the part of all positions that its weight has of their sum."""
         self._datasets = datasets
         self._first_samples = list(accumulate(map(len, datasets), initial=0))
-        exact = [Fraction(str(weight)) for weight in weights]  # so that 0.7 and 0.3 are the same as 7 and 3
-        remaining = list(accumulate(reversed(exact)))[::-1]
-        self._shares = [(weight / rest).as_integer_ratio() for weight, rest in zip(exact, remaining, strict=True)]
+        self._weights = [Fraction(str(weight)) for weight in weights]  # so that 0.7 and 0.3 are the same as 7 and 3
+        self._tree = _tree_of(self._weights)
+        self.leads: Sequence[int] = ()
 
     def __len__(self) -> int:
         return self._first_samples[-1]
@@ -39,14 +73,36 @@ class Blend:
 
     def index_at(self, seed: int, position: int) -> int:
         """Return the sample that a training reads after `position` others."""
-        for number, (share, whole) in enumerate(self._shares):
-            taken, remainder = divmod(position * share + whole // 2, whole)  # positions that this source has had
-            if remainder + share >= whole:
-                size = len(self._datasets[number])
-                return self._first_samples[number] + shuffled_index(mix(seed) ^ number, taken, size)
-            position -= taken
-        raise AssertionError("the last source takes all remaining positions")
+        node = self._tree
+        while isinstance(node, _Fork):
+            left = node.left_of(position)
+            node, position = (node.left, left) if node.left_of(position + 1) > left else (node.right, position - left)
+        num_read = position + (self.leads[node] if self.leads else 0)
+        return self._first_samples[node] + shuffled_index(mix(seed) ^ node, num_read, len(self._datasets[node]))
+
+    def counts_at(self, position: int) -> tuple[int, ...]:
+        """Return how many samples of each source a training has read before a position."""
+        counts = list(self.leads or [0] * len(self._datasets))
+        waiting = [(self._tree, position)]
+        while waiting:
+            node, positions = waiting.pop()
+            if isinstance(node, _Fork):
+                left = node.left_of(positions)
+                waiting += [(node.left, left), (node.right, positions - left)]
+            else:
+                counts[node] += positions
+        return tuple(counts)
+
+    def go_on_at(self, position: int, counts: Sequence[int]) -> None:
+        """Let each source go on behind its count of samples at a position; counts of other sources are ignored."""
+        self.leads = ()
+        usual = self.counts_at(position)
+        if len(counts) == len(usual) and tuple(counts) != usual:
+            self.leads = [count - usual_count for count, usual_count in zip(counts, usual, strict=True)]
 
     def identity(self) -> str:
-        text = f"{self._shares} {[dataset.identity() for dataset in self._datasets]}"
+        """Return a digest of the sources, and of each one's weight against that of itself and all later ones."""
+        rests = list(accumulate(reversed(self._weights)))[::-1]
+        ratios = [(weight / rest).as_integer_ratio() for weight, rest in zip(self._weights, rests, strict=True)]
+        text = f"{ratios} {[dataset.identity() for dataset in self._datasets]}"
         return hashlib.sha256(text.encode()).hexdigest()[:16]

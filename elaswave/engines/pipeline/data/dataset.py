@@ -198,11 +198,16 @@ def task_span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
     return dataset.task_span(step) if isinstance(dataset, TaskSequence) else (1, 0, len(dataset))
 
 
-def order_of(dataset: Dataset, step: int) -> Order | None:
-    """Return the order in which a step's task reads its samples if it is a blend; all other data are shuffled."""
+def blend_of(dataset: Dataset, step: int) -> Blend | None:
     task = dataset.task_at(step) if isinstance(dataset, TaskSequence) else dataset
     samples = task.samples if isinstance(task, TokenBatches) else task
-    return samples.index_at if isinstance(samples, Blend) else None
+    return samples if isinstance(samples, Blend) else None
+
+
+def order_of(dataset: Dataset, step: int) -> Order | None:
+    """Return the order in which a step's task reads its samples if it is a blend; all other data are shuffled."""
+    blend = blend_of(dataset, step)
+    return None if blend is None else blend.index_at
 
 
 def _source_key(number: int) -> str:
