@@ -10,6 +10,8 @@
  *   <training>/other/<name>  the same of another worker
  *   <training>/lost          a link to a path whose content could not be kept
  *
+ * A script that restarts without its checkpoint has one record, which keeps all that its earlier starts have written.
+ *
  * Each name in <path> stands between two `=`, so that no script finds it by a pattern for its checkpoints.
  */
 #include "seal.h"
@@ -26,11 +28,13 @@
 #define SLOTS 1024
 #define LISTINGS_MAX 64
 #define LINKS_MAX 40
+#define EXIT_REFUSED 65
 
 static char records[PATH_MAX];
 static Path unnoted; /* beginnings of paths, each followed by a zero byte */
 static int num_begun; /* trainings */
 static bool is_in_setup, sees_past, is_main;
+static double restarted_since; /* if not 0, files are needed that were written from then on; none may be lost */
 static bool follows_looks; /* not in a child program, which can't know the folders that its worker has come to */
 
 static unsigned char filter[FILTER_BYTES];
@@ -63,6 +67,8 @@ void elaswave_history(const char *folder, const char *starts, int size, int begu
     follows_looks = true;
     bind_calls();
 }
+
+void elaswave_history_keep_since(double wall_s) { restarted_since = wall_s; }
 
 const unsigned char *elaswave_history_filter(void) { return filter; }
 
@@ -159,6 +165,7 @@ static void merge_filters(int training, const char *part, unsigned char *bits, s
 /* Scripts also look for small files beside those that they read, such as a mark of a complete checkpoint. */
 static bool is_needed(const char *full, const struct stat *status) {
     const char *name = basename(full);
+    if (restarted_since) return S_ISREG(status->st_mode) && status->st_size && status->st_mtime >= restarted_since;
     if (!S_ISREG(status->st_mode)) return S_ISLNK(status->st_mode);
     merge_filters(num_begun - 1, "read", filter, &filters_merged_at); /* one worker removes what all have read */
     return test_filter(full, strlen(full), false) ||
@@ -233,10 +240,13 @@ static bool store(const char *full, const struct stat *status, const char *kept,
 static void keep_file(const char *full, const struct stat *status, bool may_link) {
     Path kept;
     if (is_new(full) || exists(in_newest(kept, "old", full)) || !kept[0] || !is_needed(full, status)) return;
-    if (exists(in_newest(kept, "lost", ""))) return;
-    make_parents(in_newest(kept, "old", full), 0777);
-    if (!store(full, status, kept, may_link) && !exists(kept) && exists(full))
+    if (!exists(in_newest(kept, "lost", ""))) {
+        make_parents(in_newest(kept, "old", full), 0777);
+        if (restarted_since && status->st_nlink > 1) may_link = false; /* it may be overwritten by another name */
+        if (store(full, status, kept, may_link) || exists(kept) || !exists(full)) return;
         syscall(SYS_symlinkat, full, CWD, in_newest(kept, "lost", ""));
+    }
+    if (restarted_since) _exit(EXIT_REFUSED);
 }
 
 /* Calls `visit` with both paths extended by each name in the first. */
@@ -439,7 +449,8 @@ static void note_write(Path full, int flags) {
         if (flags & O_CREAT && has_parent(full)) mark_new(full);
     } else if (S_ISREG(status.st_mode) && status.st_size && !(flags & O_EXCL) && settled[hash % SLOTS] != hash) {
         /* A large file that is updated is data or a log. Closing a database here would drop the locks on it. */
-        if (flags & O_TRUNC || (status.st_size <= SMALL_BYTES && (flags & O_ACCMODE) == O_WRONLY))
+        bool is_small_write = status.st_size <= SMALL_BYTES && (flags & O_ACCMODE) == O_WRONLY;
+        if (flags & O_TRUNC || (is_small_write && !(restarted_since && flags & O_APPEND)))
             keep_file(full, &status, false);
         settled[hash % SLOTS] = hash;
     }

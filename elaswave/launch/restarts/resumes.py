@@ -66,6 +66,8 @@ class ResumeRecord:
     from_step: int = 0  # after which this start began
     warm_up_steps: int = 0  # that it took before
     first_step_t: float = 0.0  # wall time at which it had done the next one
+    began_t: float = 0.0  # the `first_step_t` of the first start
+    most_steps: int = 0  # that any start has taken
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -149,6 +151,7 @@ def begun(record: ResumeRecord, verdict: Verdict, beginning: Saved) -> ResumeRec
         verdict=verdict,
         from_step=beginning.step,
         initial=record.initial or beginning,
+        began_t=record.began_t or record.first_step_t,
         checkpoints=tuple(saved for saved in record.checkpoints if saved.step <= beginning.step),
         unconfirmed=None,
     )
@@ -175,7 +178,12 @@ def confirmed(record: ResumeRecord) -> ResumeRecord:
 
 def stopped(record: ResumeRecord, steps_taken: int) -> ResumeRecord:
     """Return the record with the step that this start has reached after `steps_taken` steps."""
-    return replace(record, revision=record.revision + 1, reached_step=record.step_after(steps_taken))
+    return replace(
+        record,
+        revision=record.revision + 1,
+        reached_step=record.step_after(steps_taken),
+        most_steps=max(record.most_steps, steps_taken),
+    )
 
 
 def with_steps_of_other_rank(stored: ResumeRecord, steps_taken: int) -> ResumeRecord:

@@ -7,14 +7,14 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from elaswave.base import processes
+from elaswave.base import outages, processes
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import RESUME_ARGS
-from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts import earlier_files, resumes
 from elaswave.launch.restarts.agent import stored_record
 from elaswave.launch.restarts.resumes import ResumeRecord, Verdict
 from elaswave.launch.restarts.staged_files import StagedFile
@@ -50,6 +50,7 @@ class ScriptSteps:
         self._cause = cause
         self._began_s = SYSTEM.monotonic()
         self._is_running = True
+        self._why_file_stops = ""
         self._has_told_start = False
         self._has_told_stop = False
         self._told_step: tuple[int, int] | None = None  # (step, checkpoint's step) of the last step event
@@ -112,6 +113,8 @@ class ScriptSteps:
         for rank in self._ranks:
             for path, folder in self._board.saves(rank.local_rank):
                 self._clean_up_save(rank, path, folder)
+        if self._record_at_start.start > 1:
+            outages.attempt(lambda: self._settle_earlier_files(steps_taken), None)
 
     def close(self) -> None:
         self.collect()
@@ -127,15 +130,23 @@ class ScriptSteps:
 
     @property
     def why_stopped(self) -> str:
-        """The error for a script that has ignored its checkpoint; otherwise empty."""
+        """The error for a script that has ignored its checkpoint, or would have destroyed a file; otherwise empty."""
         if self.record.verdict is not Verdict.IGNORED:
-            return ""
+            return self._why_file_stops
         return resumes.describe_stop(self.record, self._script.name, os.environ.get(RESUME_ARGS, ""))
 
     # -- saves -------------------------------------------------------------------------------------------------
 
     def is_saving(self, rank: Rank) -> bool:
         return bool(self._board.saves(rank.local_rank))
+
+    def _settle_earlier_files(self, steps_taken: int) -> None:
+        """Delete the kept files of earlier starts if this one has got further, or else tell the user of them."""
+        self._why_file_stops = earlier_files.describe_stop(self._script.name)
+        if steps_taken > self._record_at_start.most_steps and not self._why_file_stops:
+            earlier_files.remove()
+        elif message := earlier_files.describe_kept(self._script.name):
+            self._ranks.warn(message)
 
     def _clean_up_save(self, rank: Rank, path: str, folder: str) -> None:
         """Clean up after a rank that ended while it saved `path`, and warn the user of that file's state.

@@ -13,7 +13,10 @@ Some scripts warm their kernels with real steps before they load. So the stop co
 the step of the first save, and before rank 0 calls `torch.save`. A file that rank 0 has replaced with `torch.save`
 before its first step is restored. All processes are killed, so that no signal handler or `finally` saves.
 
-The check doesn't see data or counters, so a script that repeats its first batches passes.
+The check doesn't see data or counters, so a script that repeats its first batches, or forgets its best loss, passes.
+
+Until a script is known to have resumed, the files of its earlier starts are kept before it replaces or removes them.
+That misses child programs, remote storage, and updates in place, as with `r+`.
 """
 
 import atexit
@@ -35,7 +38,7 @@ from torch.optim import Optimizer
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.launch.bootstrap import EXIT_REFUSED
-from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts import earlier_files, resumes
 from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.restarts.resumes import Fingerprint, ResumeRecord, Saved, Verdict
 from elaswave.launch.restarts.staged_files import StagedFile, hidden_beside
@@ -126,6 +129,8 @@ class ResumeWatch:
             record = replace(record, warm_up_steps=0, first_step_t=self._first_step_t)
         self._post(resumes.begun(record, verdict, Saved(step=step, fingerprint=fingerprint)))
         self._delete_backups()
+        if verdict is Verdict.RESUMED:
+            earlier_files.release()
 
     def _stop(self) -> NoReturn:
         """Stop a script that has ignored its checkpoint: restore the files that it has replaced, and tell the agent.

@@ -8,7 +8,7 @@ import sys
 
 from elaswave.launch import write_sandbox
 from elaswave.launch.launch_settings import ATOMIC_SAVE, RESUME_ARGS, RESUME_CHECK, is_switched_on
-from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts import earlier_files, resumes
 from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.unedited import marks
 from elaswave.launch.unedited.gates import FaultInjectionGates
@@ -26,8 +26,12 @@ def install(board_path: str) -> None:
     if not marks.is_plain() or is_spare() or write_sandbox.is_sandboxed():
         return
     board = SharedProgress.open(board_path)
-    sys.argv.extend(resumes.arguments_for(board.record_at_start(), os.environ.get(RESUME_ARGS, "")))
+    record = board.record_at_start()
+    sys.argv.extend(resumes.arguments_for(record, os.environ.get(RESUME_ARGS, "")))
     rank = int(os.environ["RANK"])
+    # Only rank 0 learns that the script has resumed, and other ranks of a script with checkpoints count on that.
+    if record.start > 1 and is_switched_on(RESUME_CHECK, os.environ) and (rank == 0 or not record.checkpoints):
+        earlier_files.keep(record.began_t)
     local_rank = int(given_local_rank())
     AfterImport(["torch"], lambda _: _watch(board, rank, local_rank)).begin()
 
