@@ -286,17 +286,18 @@ def test_a_worker_whose_sums_are_wrong_leaves(more, job: TrainJob):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("habit", "cause", "text"),
-    [
-        ("main", "script", "does something else there, first in aten.mul.Tensor at wrong_script.py"),
-        ("noisy", "kernel", "not deterministic"),
-    ],
-)
-def test_nobody_leaves_for_what_the_script_does(habit, cause, text, job: TrainJob):
-    shown = train(job, [], HABIT=habit)
-    assert [found for found, *_ in findings(job)] == [cause]
-    assert text in shown
+def test_a_script_whose_gradients_depend_on_the_worker_is_refused(job: TrainJob):
+    shown = train(job, [], HABIT="main", status=1)
+    assert [found for found, *_ in findings(job)] == ["script"]
+    assert "does something else there, first in aten.mul.Tensor at wrong_script.py" in shown
+    assert "set elasticity.recheck = 0" in shown
+
+
+@pytest.mark.slow
+def test_nobody_leaves_for_a_kernel_that_is_not_deterministic(job: TrainJob):
+    shown = train(job, [], HABIT="noisy")
+    assert [found for found, *_ in findings(job)] == ["kernel"]
+    assert "not deterministic" in shown
     assert len([commit for commit in job.history().commits if commit.step == 24]) == 3
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from support.launch_job import ToyJob
 from support.warm import Process
 
@@ -66,6 +67,17 @@ def test_a_script_that_ignores_its_checkpoint_is_stopped_and_no_rank_overwrites_
     run = read_history(run_of(job)).run
     assert run.status(over=True) == "failed"
     assert STOPPED in run.error
+
+
+@pytest.mark.parametrize(("restarts", "status", "best"), [(1, 128 + signal.SIGKILL, 10), pytest.param(2, 0, 20, marks=pytest.mark.slow)])
+def test_a_script_that_starts_over_leaves_the_files_of_its_furthest_start(restarts, status, best, job: ToyJob):
+    words = "--kills start0-13-1 start1-7-0 --habits saves-best"
+    agent = start(job, words, restarts=restarts)
+    assert job.ended(agent) == status, job.story()
+    for rank in range(2):
+        assert load_file(job.folder / f"best-{rank}.safetensors")["step"] == best
+        assert (job.folder / f"best-{rank}.txt").read_text() == str(best)
+    assert not (run_of(job) / "earlier_files").exists()
 
 
 @pytest.mark.slow

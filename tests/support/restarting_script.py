@@ -1,7 +1,8 @@
 """A script for torchrun that resumes only with `--resume`, and has the habits that its other arguments name.
 
 `--kills`: moments such as `step-12-1`, at which a rank is killed once: before that step, or with `save`, while rank 0
-writes its checkpoint of that step. With `node`, the rank's agent is killed, once the file `go` exists.
+writes its checkpoint of that step. With `node`, the rank's agent is killed, once the file `go` exists. `start1` is like
+`step`, but after the first restart.
 """
 
 import argparse
@@ -13,6 +14,7 @@ from pathlib import Path
 import torch
 import torch._dynamo  # optimizers import it: here the fork server does so, once for all starts
 import torch.distributed as dist
+from safetensors.torch import save_file
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--resume", type=int)
@@ -61,6 +63,12 @@ def save(step: int) -> None:
         torch.save([SavedStep(step), model.state_dict(), optimizer.state_dict()], "last.pt")
 
 
+def save_best(step: int) -> None:
+    """As a script does that saves no checkpoint."""
+    save_file({"step": torch.tensor(step)}, f"best-{rank}.safetensors")
+    Path(f"best-{rank}.txt").write_text(str(step))
+
+
 def load(step: int) -> None:
     if "dcp" in habits:
         state = dict(zip("mo", get_state_dict(model, optimizer), strict=True))
@@ -75,7 +83,7 @@ def load(step: int) -> None:
 
 def train(step: int) -> None:
     dist.barrier()  # all have done the step before
-    if is_due(f"step-{step}-{rank}"):
+    if is_due(f"step-{step}-{rank}") or is_due(f"start{os.environ['TORCHELASTIC_RESTART_COUNT']}-{step}-{rank}"):
         os.kill(os.getpid(), signal.SIGKILL)
     if is_due(f"node-{step}-{rank}"):
         wait_until(Path("go").exists)
@@ -118,6 +126,6 @@ for step in range(done + 1, STEPS + 1):
             Path("last.pt").write_text("saved after an error")
         raise
     if step % SAVE_EVERY == 0:
-        save(step)
+        (save_best if "saves-best" in habits else save)(step)
 dist.barrier()
 dist.destroy_process_group()

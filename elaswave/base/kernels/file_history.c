@@ -52,7 +52,7 @@ int elaswave_history_version(void) { return 2; }
 bool has_history(void) { return records[0]; }
 
 void elaswave_history(const char *folder, const char *starts, int size, int begun, int in_setup, int past,
-                      int of_main) {
+                      int of_main, double since) {
     if (begun != num_begun) {
         memset(settled, 0, sizeof settled);
         memset(&own_looks, 0, sizeof own_looks);
@@ -65,10 +65,9 @@ void elaswave_history(const char *folder, const char *starts, int size, int begu
     sees_past = past;
     is_main = of_main;
     follows_looks = true;
+    restarted_since = since;
     bind_calls();
 }
-
-void elaswave_history_keep_since(double wall_s) { restarted_since = wall_s; }
 
 const unsigned char *elaswave_history_filter(void) { return filter; }
 

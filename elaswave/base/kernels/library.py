@@ -74,7 +74,7 @@ FILE_HISTORY = Library(
     version=2,
     version_function="elaswave_history_version",
     signatures={
-        "elaswave_history": (None, [ctypes.c_char_p, ctypes.c_char_p, _FLAG, _FLAG, _FLAG, _FLAG, _FLAG]),
+        "elaswave_history": (None, [ctypes.c_char_p, ctypes.c_char_p, *5 * [_FLAG], ctypes.c_double]),
         "elaswave_history_has_read": (_FLAG, [ctypes.c_char_p]),
         "elaswave_history_filter": (_POINTER, []),
         "elaswave_history_looks": (_POINTER, []),

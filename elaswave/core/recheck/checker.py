@@ -37,7 +37,14 @@ from elaswave.core.member import Member
 from elaswave.core.recheck import schedule
 from elaswave.core.recheck.entry import are_checks_on, bar_device
 from elaswave.core.recheck.machine import describe_machine
-from elaswave.core.recheck.messages import Finding, Subject, WorkerProfile, describe, describe_second_fault
+from elaswave.core.recheck.messages import (
+    Finding,
+    Subject,
+    WorkerProfile,
+    describe,
+    describe_second_fault,
+    refuses_script,
+)
 from elaswave.core.recheck.operations import Difference, OperationLog
 from elaswave.core.recheck.rollback import CorruptionRollback, StepDigests
 from elaswave.core.recheck.search import Search, first_distance
@@ -53,7 +60,7 @@ from elaswave.core.recheck.verdict import (
     with_teammates,
     wrong_shares,
 )
-from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
+from elaswave.errors import ConfigError, CorruptState, Differs, Faulty, PeerLost
 from elaswave.run.event_fields import Wrong
 from elaswave.run.events import Recorder, Severity
 from elaswave.run.telling import tell
@@ -417,7 +424,7 @@ class CorruptionChecker:
             finding=finding,
             suspect=suspects[0],
             message=message,
-            ends_job=is_second or verdict.cause is Cause.UNDECIDED,
+            ends_job=is_second or verdict.cause is Cause.UNDECIDED or refuses_script(verdict.cause),
         )
 
     def rule_on_weights(self, workers: Workers, digest: int) -> CorruptionResponse | None:
@@ -477,6 +484,8 @@ class CorruptionChecker:
         self.check_state = ruling.check_state
         if speaks:
             self._record(ruling)
+        if finding is not None and refuses_script(finding.verdict.cause):
+            raise ConfigError("elasticity.recheck", member.config.elasticity.recheck, ruling.message)
         if ruling.ends_job:
             raise CorruptState(f"{ruling.message}. {member.checkpoints.advice()}")
         if ruling.search is not None and ruling.checkpoint:
@@ -514,13 +523,14 @@ class CorruptionChecker:
         finding = ruling.finding
         if finding is None or ruling.suspect is None:
             return
+        cause = finding.verdict.cause
         record = Recorder.emit if ruling.ends_job else tell
         record(
             self._member.recorder,
             Wrong,
             message=ruling.message,
             severity=Severity.ERROR if ruling.ends_job else Severity.WARNING,
-            cause=str(Cause.UNDECIDED if ruling.ends_job else finding.verdict.cause),
+            cause=str(Cause.UNDECIDED if ruling.ends_job and cause is Cause.PROCESSOR else cause),
             what=str(finding.subject),
             step=finding.step,
             batch=finding.batch,

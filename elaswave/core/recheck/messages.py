@@ -84,7 +84,11 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
                 f"{who} has other {what}, as the script does something else there{where}. So results depend on which "
                 "worker computes what. Do the same on every worker in the loop over batches: no test for the main "
                 "worker around what the loss depends on, no pool or generator of a single worker. "
-                f"{NOT_COMPARED}"
+                + (
+                    "To train so nevertheless, set elasticity.recheck = 0"
+                    if refuses_script(Cause.SCRIPT)
+                    else NOT_COMPARED
+                )
             )
         case Cause.KERNEL:
             return (
@@ -98,6 +102,11 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
                 f"{who} has other {what}, as it computes with {suspects[0].machine}, and others with {usual}. For "
                 f"identical results, give all workers the same. {NOT_COMPARED}"
             )
+
+
+def refuses_script(cause: Cause) -> bool:
+    """Return whether a cause ends the job as its script's fault. An unedited script's ranks may differ."""
+    return cause is Cause.SCRIPT and not this_worker.knows_rank
 
 
 def describe_failed_burn_in(rank: int, host: str, num_agreeing: int) -> str:

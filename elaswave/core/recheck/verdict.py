@@ -20,8 +20,8 @@ The causes are:
 - `kernel`: several workers don't repeat their results, or differ only in compiled code.
 - `machine`: the CPU, threads, driver or settings differ.
 
-After the last three, results depend on which worker computes what. With two workers or a sharded model, a fault that
-comes and goes in step 1, 2, 4, 8 and so on ends the job, as a batch that doesn't repeat its gradients.
+After the last two, the last digits depend on which worker computes what. With two workers or a sharded model, a fault
+that comes and goes in step 1, 2, 4, 8 and so on ends the job, as a batch that doesn't repeat its gradients.
 """
 
 import math
@@ -43,8 +43,8 @@ class Cause(StrEnum):
     ONCE = "once"  # the suspect stays, and the step is recomputed
     UNDECIDED = "undecided"  # some processor is faulty, and no majority tells which: the job ends
     NEW_WORKER = "new worker"  # the suspects have joined later, and leave again
-    SCRIPT = "script"  # for this cause and the next two nobody leaves, and batches aren't compared any more
-    KERNEL = "kernel"
+    SCRIPT = "script"  # the job ends, unless its script is unedited
+    KERNEL = "kernel"  # for this cause and the next nobody leaves, and batches aren't compared any more
     MACHINE = "machine"
 
 

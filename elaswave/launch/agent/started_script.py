@@ -46,6 +46,7 @@ from elaswave.launch.restarts import resumes
 from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.worker import arrival, gpu_gate
 from elaswave.launch.worker.late_compiler import COMPILER
+from elaswave.launch.worker.original_modules import OriginalModules
 from elaswave.launch.worker.unused_settings import script_arguments
 
 FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
@@ -83,6 +84,7 @@ class ScriptFacts:
 
     program: str  # its absolute path, or the name of a module
     copy_path: str  # of its text; empty for a module
+    modules_path: str  # of the texts of the user's modules
     board_path: str
     is_config: bool
     needs_sandbox: bool  # it runs code of the user's
@@ -113,6 +115,7 @@ class StartedScript:
         self._program = ""
         self._text: bytes | None = None
         self._copy_descriptor: int | None = None
+        self._modules_descriptor: int | None = None
         self._board: SharedProgress | None = None
         if len(words) > 1 and words[0] == "-m":
             self._program = words[1]
@@ -161,6 +164,7 @@ class StartedScript:
         facts = ScriptFacts(
             program=self._program,
             copy_path=self._copy_path(),
+            modules_path=self._modules_path(),
             board_path=self.board.path,
             is_config=self.is_config,
             needs_sandbox=not self.is_config or SANDBOX_ENTRY in self.imports.modules,
@@ -169,6 +173,12 @@ class StartedScript:
             creates_group=self.imports.creates_group,
         )
         return {FACTS_VARIABLE: json.dumps(asdict(facts))}
+
+    def _modules_path(self) -> str:
+        """Return the path of a file in memory, in which workers share the texts of the user's modules."""
+        if self._modules_descriptor is None:
+            self._modules_descriptor = linux.memfd_create("modules")
+        return f"/proc/{os.getpid()}/fd/{self._modules_descriptor}"
 
     def _copy_path(self) -> str:
         """Return the path of an in-memory copy of the script's text; empty if there is no text, as for a module.
@@ -184,13 +194,14 @@ class StartedScript:
         return f"/proc/{os.getpid()}/fd/{self._copy_descriptor}"
 
     def close(self) -> None:
-        """Release what the agent shares with its workers: their status board, and the copy of the script's source."""
+        """Release what the agent shares with its workers: their status board, and the copies of the user's code."""
         if self._board is not None:
             self._board.close()
             self._board = None
-        if self._copy_descriptor is not None:
-            os.close(self._copy_descriptor)
-            self._copy_descriptor = None
+        for descriptor in (self._copy_descriptor, self._modules_descriptor):
+            if descriptor is not None:
+                os.close(descriptor)
+        self._copy_descriptor = self._modules_descriptor = None
 
 
 def _read_file(path: Path) -> bytes | None:
@@ -413,6 +424,8 @@ def run(words: Sequence[str]) -> None:
     main.__annotations__ = {}
     program = words[1] if words[0] == "-m" else os.path.abspath(words[0])
     facts = _facts_about(program, os.environ)
+    if facts is not None and facts.needs_sandbox:
+        OriginalModules(Path(facts.modules_path)).install()
     if facts is not None and facts.is_config:
         _prepare_config(words, needs_sandbox=facts.needs_sandbox)
     else:

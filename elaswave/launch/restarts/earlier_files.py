@@ -14,6 +14,7 @@ from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import RESUME_CHECK
 from elaswave.launch.worker.arrival import first_folder, job_paths
 from elaswave.launch.write_sandbox.folder import compiler_caches
+from elaswave.launch.write_sandbox.history import recorded_files
 
 FOLDER = "earlier_files"  # in the run folder
 CLOCK_SLACK_S = 5.0  # a file server's clock may be behind
@@ -29,25 +30,39 @@ def keep(since_t: float) -> None:
 
     If a file can't be kept, the process exits instead.
     """
-    compiled = library.load(library.EARLIER_FILES)
-    if compiled is not None and (folder := _folder()) is not None:
+    if (folder := _folder()) is not None:
         starts = b"".join(os.fsencode(start) + b"\0" for start in (*job_paths(), *compiler_caches(os.environ)))
-        compiled.elaswave_history_keep_since(max(1.0, since_t - CLOCK_SLACK_S))
-        compiled.elaswave_history(bytes(folder), starts, len(starts), 1, False, False, False)
+        _record_in(bytes(folder), starts, max(1.0, since_t - CLOCK_SLACK_S))
         write_sandbox.watch_safetensors()
 
 
 def release() -> None:
     """Stop keeping files and delete those that were kept, as the script has resumed."""
-    if (compiled := library.load(library.EARLIER_FILES)) is not None:
-        compiled.elaswave_history(b"", b"", 0, 0, False, False, False)
-        compiled.elaswave_history_keep_since(0.0)
+    _record_in(b"", b"", 0.0)
     remove()
+
+
+def _record_in(folder: bytes, untracked: bytes, since_t: float) -> None:
+    """Let the library keep files in `folder`, as the record of one training that has begun; of none if it is empty."""
+    compiled = library.load(library.FILE_HISTORY)
+    compiled.elaswave_history(folder, untracked, len(untracked), bool(folder), False, False, False, since_t)
 
 
 def remove() -> None:
     if (folder := _folder()) is not None:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def put_back() -> list[str]:
+    """Move the kept files back to their places, and return these; raises OSError for another file system."""
+    if (folder := _folder()) is None:
+        return []
+    places = dict(recorded_files(folder / "0" / "old"))
+    for kept, place in places.items():
+        os.makedirs(os.path.dirname(place), exist_ok=True)
+        kept.replace(place)
+    remove()
+    return [*places.values()]
 
 
 def describe_kept(script: str) -> str:

@@ -154,7 +154,8 @@ class FileHistory:
         """Return some of the files and folders that the present training has created or replaced."""
         if self._folder is None:
             return []
-        paths = _recorded_paths(self._folder / str(self._trainings_begun - 1))
+        record = self._folder / str(self._trainings_begun - 1)
+        paths = (path for part in ("old", "new") for _, path in recorded_files(record / part))
         return outages.attempt(lambda: [*islice(paths, WRITTEN_MAX)], list[str]())
 
     def has_read(self, path: str) -> bool:
@@ -181,7 +182,14 @@ class FileHistory:
             os.environ.pop(PAST_VARIABLE, None)
         starts = b"".join(os.fsencode(start) + b"\0" for start in self._untracked_prefixes)
         library.load(library.FILE_HISTORY).elaswave_history(
-            bytes(self._folder), starts, len(starts), self._trainings_begun, self._is_in_setup, sees_past, self._is_main
+            bytes(self._folder),
+            starts,
+            len(starts),
+            self._trainings_begun,
+            self._is_in_setup,
+            sees_past,
+            self._is_main,
+            0.0,
         )
 
 
@@ -191,13 +199,12 @@ def _why_incomplete(folder: Path) -> str:
     return f"the run folder had no room for the earlier {lost[0]}" if lost else ""
 
 
-def _recorded_paths(record: Path) -> Iterator[str]:
-    """Yield the real paths of the files that a training has replaced or created, from its folder in the history."""
-    for root in (record / "old", record / "new"):
-        for folder, _, names in os.walk(root):
-            for name in names:
-                # The history stores each name as `=name=`, which no glob of a script matches.
-                yield "".join(f"/{part[1:-1]}" for part in Path(folder, name).relative_to(root).parts)
+def recorded_files(part: Path) -> Iterator[tuple[Path, str]]:
+    """Yield each file in a part of a record, `old` or `new`, with the real path that it stands for."""
+    for folder, _, names in os.walk(part):
+        for file in (Path(folder, name) for name in names):
+            # The history stores each name as `=name=`, which no glob of a script matches.
+            yield file, "".join(f"/{name[1:-1]}" for name in file.relative_to(part).parts)
 
 
 def _publish(record: Path, filters: dict[str, bytes]) -> None:

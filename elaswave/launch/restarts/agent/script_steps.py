@@ -9,6 +9,7 @@ from pathlib import Path
 
 from elaswave.base import outages, processes
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.formatting import counted
 from elaswave.base.log import agent_log
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.agent.started_script import StartedScript
@@ -53,6 +54,7 @@ class ScriptSteps:
         self._why_file_stops = ""
         self._has_told_start = False
         self._has_told_stop = False
+        self._has_finished = False
         self._told_step: tuple[int, int] | None = None  # (step, checkpoint's step) of the last step event
         self._next_step_event = Deadline(0.0)
         self._shared: ResumeRecord | None = None  # the record that the other nodes were last sent
@@ -118,6 +120,11 @@ class ScriptSteps:
 
     def close(self) -> None:
         self.collect()
+        # With another verdict the script may have resumed, and its files would be the better ones.
+        is_behind = self.record.verdict is Verdict.BEGAN_AGAIN and not self._has_finished
+        if is_behind and (places := outages.attempt(earlier_files.put_back, None)):
+            files = f"{counted(len(places), 'file')} of the start that got furthest"
+            agent_log.warning("%s", f"put back {files}, such as {short_path(places[0])}")
         if self._step_recorder is not None:
             self._step_recorder.close()
 
@@ -220,6 +227,7 @@ class ScriptSteps:
 
         A restart is recorded only once, though the job's end may follow it.
         """
+        self._has_finished |= end is ScriptEnd.FINISHED
         if self._has_told_start and not (end is ScriptEnd.RESTART and self._has_told_stop):
             self._has_told_stop = True
             start = self._record_at_start.start
