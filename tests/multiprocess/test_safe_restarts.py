@@ -69,7 +69,9 @@ def test_a_script_that_ignores_its_checkpoint_is_stopped_and_no_rank_overwrites_
     assert STOPPED in run.error
 
 
-@pytest.mark.parametrize(("restarts", "status", "best"), [(1, 128 + signal.SIGKILL, 10), pytest.param(2, 0, 20, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("restarts", "status", "best"), [(1, 128 + signal.SIGKILL, 10), pytest.param(2, 0, 20, marks=pytest.mark.slow)]
+)
 def test_a_script_that_starts_over_leaves_the_files_of_its_furthest_start(restarts, status, best, job: ToyJob):
     words = "--kills start0-13-1 start1-7-0 --habits saves-best"
     agent = start(job, words, restarts=restarts)

@@ -319,7 +319,6 @@ class Loop:
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
         """Create the next step, over these batches of an epoch, make it the present one, and start its clock."""
-        self.kernels.begin_step()
         self.status.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self.status.num_evaluations = 0
         self.status.has_asked_for_main = False

@@ -93,9 +93,6 @@ class Kernels:
         if self._member.is_exact:
             self.attention = attention.choose(self._member.device, stored, warns=warns)
 
-    def begin_step(self) -> None:
-        """Do nothing; the loop still calls this."""
-
     # -- operations without a deterministic kernel -------------------------------------------------------------------
 
     def _note_exempted(self, name: str, is_on_device: bool) -> None:
