@@ -132,5 +132,5 @@ class Interruption(SnapshotComponent):
         engine = self._engine
         if engine.can_communicate and not self._loop.status.is_in_step and len(self._loop.workers.ids) < size:
             engine.shutdown.restart_for_evaluation()
-        with assigned(self, needs_all_ranks=engine.can_communicate):
+        with assigned(engine.failure_site, needs_all_ranks=engine.can_communicate):
             yield
