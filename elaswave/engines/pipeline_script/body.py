@@ -118,6 +118,7 @@ class ScriptBody(ScriptEnd):
 
     def make_attempt(self) -> Attempt:
         self._variables.of_main.begin_step()
+        self._variables.set_counts()
         self.is_repeating = self.is_before_update = self.is_owed
         self._attempt = ScriptAttempt(self._engine, is_repeated=self.is_repeating)
         return self._attempt
@@ -162,6 +163,7 @@ class ScriptBody(ScriptEnd):
         self.is_repeating = self.is_before_update = False
         if attempt is None:
             return
+        self._variables.note_counts()
         step = self._member.step
         if has_left:
             self._note(left_in=attempt.step, has_left_cut=attempt.is_cut)

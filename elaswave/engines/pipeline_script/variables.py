@@ -4,18 +4,20 @@ import random
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from enum import IntEnum
-from types import SimpleNamespace
+from types import GeneratorType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
+from elaswave.base.heap import live_instances
 from elaswave.communicator.group import Group
 from elaswave.core.member import Member
+from elaswave.script.variables import counters, stack
 from elaswave.script.variables.changes import Changes, holders_of
 from elaswave.script.variables.losses import LargeValues, Loss
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.objects import readable, roots_of_script
+from elaswave.script.variables.objects import is_of_product, readable, roots_of_script
 from elaswave.script.variables.undo import ABSENT, Undo
 from elaswave.script.variables.values import UNSENDABLE, to_send
 
@@ -37,6 +39,15 @@ class Place(IntEnum):
 Point = tuple[int, int]  # a step, and a `Place`
 
 
+def _counts_attempts(counter: Any) -> bool:
+    """Return whether an `enumerate` is asking the job for an attempt, directly or through a progress bar."""
+    source = counter.__reduce__()[1][0]  # its constructor's first argument
+    if not (counters.is_counter(counter) and type(source) is GeneratorType and source.gi_running):
+        return False
+    module = str(source.gi_frame and source.gi_frame.f_globals.get("__name__"))
+    return is_of_product(module) or module.startswith(stack.PROGRESS_BARS)
+
+
 class Variables:
     """The variables of one worker's script, with the snapshots of its last two steps.
 
@@ -53,7 +64,10 @@ class Variables:
         script_roots = roots_of_script()
         generators = SimpleNamespace(torch=torch.default_generator, python=random.random.__self__)
         generators.numpy = np.random.random.__self__
-        self.roots = {**script_roots, "global generators": generators}
+        stack.LOOP_INSPECTION.check()
+        self._counters = [*filter(_counts_attempts, live_instances(enumerate))]
+        self._loop = SimpleNamespace(counts=[*map(counters.position_of, self._counters)])
+        self.roots = {**script_roots, "global generators": generators, "enumerate": self._loop}
         self.of_main = MainValues(lambda: script_roots, lambda: left_out)
         self._changes = Changes(member.config.elasticity.script_state)
         self._changes.begin(self.roots, left_out)
@@ -65,6 +79,15 @@ class Variables:
 
     def __contains__(self, point: Point) -> bool:
         return point in self._snapshots
+
+    def note_counts(self) -> None:
+        """Read the count of an `enumerate` around the attempts into a variable, so that snapshots have it."""
+        self._loop.counts = [*map(counters.position_of, self._counters)]
+
+    def set_counts(self) -> None:
+        """Let such an `enumerate` go on from that variable, which a recovery or a checkpoint may have set."""
+        for counter, position in zip(self._counters, self._loop.counts, strict=False):
+            counters.move(counter, position, by_rest=False)
 
     def _snapshot(self) -> Undo:
         return Undo(self.roots, self._left_out, has_training_state=True)

@@ -41,10 +41,10 @@ def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, mor
     with ew.join(ew.load_config(None, settings)) as job:
         model = job.pipeline(net, data, loss=nn.MSELoss())
         optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
-        for attempt in job.attempts():
+        for count, attempt in enumerate(job.attempts(), 100):
             with attempt:
                 job.member.engine.wait_saved(60)  # so that no checkpoint is skipped
-                before.append((job.step, net[0].bias.item()))
+                before.append((job.step, count, net[0].bias.item()))
                 model.forward_backward(attempt.micro_batches)
                 optimizer.step()
                 total += attempt.loss + torch.rand(())
@@ -84,7 +84,8 @@ def test_a_checkpoint_without_variables_resumes(tmp_path):
     _, _, whole = script(tmp_path)
     (tmp_path / "step-00000006" / VARIABLES_FILE).unlink()
     steps, _, (_, before, *_) = script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000006")
-    assert (steps, before) == ([7, 8], whole[1][6:])
+    assert steps == [7, 8]
+    assert [bias for *_, bias in before] == [bias for *_, bias in whole[1][6:]]
 
 
 def makes_object(job, held):
