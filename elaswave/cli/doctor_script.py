@@ -50,6 +50,7 @@ from elaswave import __version__
 from elaswave.base import tried_sources
 from elaswave.base.formatting import text_table
 from elaswave.base.log import log
+from elaswave.base.redaction import CREDENTIALS, SECRET_LENGTH_MIN, redacted, secret_variables, split_secrets
 from elaswave.base.releases import all_tested, installed
 from elaswave.cli import preflight
 from elaswave.cli.trial_command import trial_of_command
@@ -71,7 +72,6 @@ from elaswave.cli.trial_table import (
     world_size_row,
 )
 from elaswave.cli.trial_training import Training
-from elaswave.core.identity import is_secret, redacted
 from elaswave.integrations.trial.course import STEPS
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
@@ -79,8 +79,6 @@ from elaswave.launch.command import short_path
 REPORT_FILE = "report.json"
 ERROR_LINES = 60  # of a run that has failed
 ERROR_START = re.compile(r"Traceback \(most|Native stack of|Fatal Python error")
-SECRET_LENGTH_MIN = 6  # shorter values, such as those of switches, would blank out unrelated text
-CREDENTIALS = re.compile(r"(?<=://)[^/\s@]+(?=@)|\bhf_[A-Za-z0-9]{20,}|(?<=Bearer )\S+")
 
 
 def run_trial(
@@ -264,10 +262,7 @@ def lines_to_report(run: TrialRun) -> list[str]:
 
 def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:
     """Mask the values of secret arguments and variables, credentials, and the user's home folder in a text."""
-    hidden = [(word, shown) for word, shown in zip(words, redacted(words), strict=True) if word != shown]
-    # `redacted` turns `--token=abc` into `--token=SECRET`, so the rest after their common prefix is the secret.
-    values = [word.removeprefix(shown.removesuffix("SECRET")) for word, shown in hidden]
-    values += [value for name, value in environment.items() if is_secret(name)]
+    values = [*(word.secret for word in split_secrets(words, environment)), *secret_variables(environment)]
     for value in sorted(values, key=len, reverse=True):
         if len(value) >= SECRET_LENGTH_MIN:
             text = text.replace(value, "SECRET")

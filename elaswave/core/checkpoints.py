@@ -8,12 +8,13 @@ Further trainings of one script use the subfolders `training-2/`, `training-3/` 
 `checkpoint.resume` names applies to the first training. `auto` takes a finished training of a script's own loop only if
 `torch.manual_seed` is the same.
 
-Without `checkpoint.every_steps`, a config's run only warns if its last step can't be saved. With that setting, a job
-that can't write its checkpoints is refused at its start.
+A folder holds one line of checkpoints: a run may write there only if the folder is empty, or if it goes on from the
+newest one. Without `checkpoint.every_steps`, the one step that is saved goes to `last/` in the run folder.
 """
 
 import contextlib
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -25,7 +26,7 @@ from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.collective_backend import gather_json
-from elaswave.core.identity import versions
+from elaswave.core.identity import may_differ, script_digest, versions
 from elaswave.core.member_core import MemberCore
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, short_path
@@ -33,11 +34,10 @@ from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp
-from elaswave.run.telling import tell_warning
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, read_manifest
 from elaswave.state.checkpoint.remote import StoreError
 
 MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
@@ -56,8 +56,10 @@ Content = Callable[[Path], Outcome]
 class Format(NamedTuple):
     """The functions that find and prune checkpoints of one format in their folder."""
 
-    newest: Callable[[Path, str], Path | None]  # given the folder, and the name of this run
+    newest: Callable[[Path, str | None], Path | None]  # given the folder, and a run's name or None for any
     prune: Callable[[Path, int], None]  # given the checkpoint that was just written, and how many to keep
+    code: Callable[[Path], Mapping[str, str]]  # given a checkpoint; see `Manifest.code`
+    has_manifests: bool = False
 
 
 class Checkpoints(CheckpointWriter):
@@ -70,6 +72,7 @@ class Checkpoints(CheckpointWriter):
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
         keeps_only_last: checkpoints are off, but the step at which the job ends is saved.
+        code: the digests of the script and of the model's structure; see `Manifest.code`.
     """
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
@@ -83,10 +86,15 @@ class Checkpoints(CheckpointWriter):
         if self._config.folder and self._job_folder is not None and not folders.is_remote(self._job_folder):
             # A restarted worker must see the job's checkpoints as they are now, not as they were at the start.
             sandbox_hooks.active.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
+        is_only_last = run_folder is not None and not self.are_on
+        if is_only_last:
+            self._job_folder = run_folder / folders.LAST_SUBFOLDER
+        self._is_in_run_folder = is_only_last or not self._config.folder
+        self.code = {"script": script} if (script := script_digest(os.environ)) else {}
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False
-        self.format = Format(folders.newest_of_run, folders.prune)
+        self.format = Format(folders.newest_of_run, folders.prune, _code_in_manifest, has_manifests=True)
         self.of_script = CheckpointWriter(recorder)
         self.origin: Path | None = None
         self.origin_step = 0
@@ -97,6 +105,11 @@ class Checkpoints(CheckpointWriter):
         """Record the checkpoint that the run resumes from."""
         self.origin = folder
         self.origin_step = step
+
+    def note_structure(self, digest: str) -> None:
+        """Record the structure that the model has before its training, if the engine knows it."""
+        if digest:
+            self.code.setdefault("model", digest)
 
     def set_format(self, checkpoint_format: Format) -> None:
         self.format = checkpoint_format
@@ -117,14 +130,9 @@ class Checkpoints(CheckpointWriter):
     def keep_last_step(self) -> None:
         """Arrange to save the last step although checkpoints are off, if `checkpoint.save_last` is set.
 
-        This is for a job that is to restart, or has no script that could save the model.
-
-        Nobody has asked for this checkpoint. So it stays out of `checkpoint.folder`, where it would replace those of
-        other runs, and the job doesn't fail without it.
+        This is for a job that ends early, is to restart, or has no script that could save the model.
         """
-        if self._config.save_last and not self.are_on and self._run_folder is not None:
-            self.keeps_only_last = True
-            self._job_folder = self._run_folder / folders.LAST_SUBFOLDER
+        self.keeps_only_last = self._config.save_last and not self.are_on and self._run_folder is not None
 
     def is_due(self, step: int) -> bool:
         """Return whether this step is saved: by the interval, or in place of a checkpoint that a failure has cost."""
@@ -155,11 +163,8 @@ class Checkpoints(CheckpointWriter):
 
     @property
     def why_unsaved(self) -> str:
-        """The message about a failed last checkpoint of the job or the script; empty if both are complete.
-
-        It is also empty if the user has not asked for checkpoints.
-        """
-        return "" if self.keeps_only_last else self.last_failure or self.of_script.last_failure
+        """The message about a failed last checkpoint of the job or the script; empty if both are complete."""
+        return self.last_failure or self.of_script.last_failure
 
     def set_training(self, number: int) -> None:
         """Select the checkpoints of the script's training with this index; each training has its own."""
@@ -168,7 +173,7 @@ class Checkpoints(CheckpointWriter):
     @property
     def folder(self) -> Path | None:
         """The checkpoint folder of the script's current training; None if the job has none."""
-        if self._job_folder is None or not self._config.folder:  # each training has a run folder of its own
+        if self._job_folder is None or self._is_in_run_folder:  # each training has a run folder of its own
             return self._job_folder
         return folders.of_training(self._job_folder, self._training)
 
@@ -192,7 +197,70 @@ class Checkpoints(CheckpointWriter):
             versions=versions(member.device_kind),
             run=self.run,
             made=optimizer_settings(member),
+            code=self.code,
         )
+
+    # -- whose checkpoints they are --------------------------------------------------------------------------------
+
+    def begin_from(self, origin: Path | None) -> None:
+        """Check that this run may begin from the checkpoint that `checkpoint.resume` has led to, or from none.
+
+        Raises ConfigError if `auto` has found that of other code, or if the run would write over those of another.
+        """
+        config = self._config
+        if origin is None or config.resume != folders.AUTO:
+            self._check_folder(origin)
+        if config.resume != folders.AUTO:
+            return
+        if origin is None:
+            self._check_start_over()
+        elif changed := changed_code(self.format.code(origin), self.code):
+            self._refuse_edit(changed, origin, Command.of_this_job().allowing("script"))
+        elif self.format.has_manifests and self._run_folder is not None and not config.folder:
+            with sandbox_hooks.active.outside_of_sandbox(), contextlib.suppress(OSError):
+                folders.take_over(origin, self._run_folder)
+
+    def _check_start_over(self) -> None:
+        """Raise ConfigError if `auto` has passed over the run before for an edit, or as it searches another folder."""
+        if self._config.folder and self.are_on:
+            return
+        skipped = next(folders.candidates(folders.AUTO, "", self._run_folder), None)
+        if skipped is None:
+            return
+        resuming = Command.of_this_job().resuming(short_path(skipped), folders.AUTO)
+        if self._config.folder:
+            why = f"gets no checkpoints without checkpoint.every_steps. To resume the run before: {resuming}"
+            raise ConfigError("checkpoint.folder", self._config.folder, why)
+        if "script" in changed_code(self.format.code(skipped), self.code):
+            self._refuse_edit(["script"], skipped, resuming)
+
+    def _refuse_edit(self, changed: Sequence[str], checkpoint: Path, anyway: Command) -> None:
+        """Raise ConfigError for code that has `changed` since a checkpoint, unless the user allows that."""
+        if not may_differ("script", os.environ):
+            place = "checkpoint.folder" if self._config.folder else "run.name or --rdzv-id"
+            why = (
+                f"the {' and the '.join(changed)} changed after {short_path(checkpoint)} was written. To begin anew, "
+                f"choose another {place}. To resume anyway: {anyway}"
+            )
+            raise ConfigError(RESUME_SETTING, folders.AUTO, why)
+
+    def _check_folder(self, origin: Path | None) -> None:
+        """Raise ConfigError unless `checkpoint.folder` is empty, or the run goes on from its newest checkpoint."""
+        if not (self.are_on and self._config.folder) or self.folder is None:
+            return
+        newest = self.format.newest(self.folder, None)
+        if newest is None or folders.run_of(newest) == self.run:
+            return
+        # A setting that names the whole folder passes over damaged checkpoints.
+        named = self.folder if self._config.resume == folders.AUTO else folders.parse_path(self._config.resume)
+        if origin is not None and (origin.resolve() == newest.resolve() or named.resolve() == self.folder.resolve()):
+            return
+        remedy = "name another folder for this one"
+        if self._config.resume != folders.AUTO:
+            command = Command.of_this_job().resuming(folders.AUTO, self._config.resume)
+            remedy += f", or go on with that run: {command}"
+        why = f"has checkpoints of another run, up to {short_path(newest)}, which this run would replace; {remedy}"
+        raise ConfigError("checkpoint.folder", self._config.folder, why)
 
     # -- writing ---------------------------------------------------------------------------------------------------
 
@@ -224,12 +292,15 @@ class Checkpoints(CheckpointWriter):
             self.format = self.format._replace(prune=partial(folders.prune, stays=is_spared))
 
     def drop_older(self) -> None:
-        """Delete the older checkpoints that `keep_older` has spared, as the training is over.
+        """Delete what unfinished saves have left, and what `keep_older` has spared, as the training is over.
 
         One worker calls this, when all checkpoints are complete.
         """
-        if self._keeps_older and (newest := self.newest()) is not None:
-            with contextlib.suppress(OSError):
+        if self.folder is None or not (self.format.has_manifests and (self.are_on or self._is_in_run_folder)):
+            return
+        with contextlib.suppress(OSError):
+            folders.remove_unfinished(self.folder)
+            if self._keeps_older and (newest := self.newest()) is not None:
                 folders.prune(newest, self._config.keep)
 
     def remove_after(self, step: int) -> None:
@@ -240,32 +311,20 @@ class Checkpoints(CheckpointWriter):
 
     # -- what users are told ---------------------------------------------------------------------------------------
 
-    def warn_of_others(self) -> None:
-        """Warn if a run that starts from step 1 will delete the checkpoints of an earlier run."""
-        if not self.are_on or not self._config.folder or self.folder is None:
-            return
-        if others := folders.list_checkpoints(self.folder):
-            step = folders.step_of(others[-1])
-            text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
-            log.warning(f"{text}; to resume instead: {self.resume_command(folders.AUTO)}")
-
-    def _tell_failure(self, message: str) -> None:
-        """Report a failed checkpoint; it is only a warning if the user has not asked for checkpoints."""
-        if not self.keeps_only_last:
-            super()._tell_failure(message)
-            return
-        tell_warning(self._recorder, message)
-
     def stop_message(self, step: int) -> str:
         """Return the message for a job that has stopped after `step`: how to resume, or that it was not saved."""
         if not self.saves_at_end:
-            return (
-                "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
-            )
+            why = "the job has no run folder" if self._config.save_last else "checkpoint.save_last is off"
+            return f"Nothing was saved, as checkpoint.every_steps is 0 and {why}."
         newest = self.newest() or self.origin
         if newest is None or not newest.name.startswith(self.path_of(step).name):
             return f"That step could not be saved. {self.advice()}"
         return f"To resume: {self.resume_command(newest)}"
+
+    def failure_advice(self, step: int) -> str:
+        """Return the message for a job that has saved `step` after an error."""
+        command = self.resume_command(self.newest() or self.path_of(step), after_edit=True)
+        return f"step {step} is saved. To resume: {command}"
 
     def advice(self) -> str:
         """Return advice for the user on how to continue a job that has ended early."""
@@ -289,16 +348,25 @@ class Checkpoints(CheckpointWriter):
         except StoreError:
             return self.path_of(self.saved_step) if self.saved_step else None
 
-    def resume_command(self, checkpoint: Path | str) -> str:
+    def resume_command(self, checkpoint: Path | str, *, after_edit: bool = False) -> str:
         """Return the command line that resumes this job from a checkpoint.
 
         It may say `auto` in place of the path: of several trainings in a script, each finds its own checkpoint only
-        with `auto`.
+        with `auto`. `after_edit` says that the user will have changed the script by then.
         """
-        uses_auto = self._training or (self._config.resume == folders.AUTO and self._config.folder)
-        uses_auto = uses_auto and not self.keeps_only_last
+        uses_auto = self._training or (self._config.resume == folders.AUTO and not self._is_in_run_folder)
         value = folders.AUTO if uses_auto else short_path(checkpoint)
-        return str(Command.of_this_job().resuming(value, self._config.resume))
+        command = Command.of_this_job().resuming(value, self._config.resume)
+        if self._training and self._is_in_run_folder and self._config.folder:
+            command = command.with_settings({"checkpoint.folder": ""})  # `auto` would search only there
+        return str(command.allowing("script") if uses_auto and after_edit else command)
+
+
+def _code_in_manifest(checkpoint: Path) -> Mapping[str, str]:
+    """Return the digests of the code that has written a checkpoint; none if its manifest can't be read."""
+    with contextlib.suppress(ConfigError):
+        return read_manifest(checkpoint).code
+    return {}
 
 
 def checked_folder(config: Config, run_folder: Path | None) -> Path | None:
@@ -346,6 +414,17 @@ def changed_settings(member: MemberCore, manifest: Manifest, settings: Mapping[s
     )
 
 
+def check_saved_options(member: MemberCore, manifest: Manifest, origin: Path) -> None:
+    """Raise ConfigError if a loop's optimizer has other options than the checkpoint, whose state would replace them."""
+    changed = [text for text in changed_settings(member, manifest, optimizer_settings(member)) if "optimizer." in text]
+    if changed and not may_differ("optimizer", os.environ):
+        why = (
+            f"has {changed[0]}, and loading the optimizer would undo that change. Make it in the loop, in "
+            f"optimizer.param_groups. To go on with the saved options: {Command.of_this_job().allowing('optimizer')}"
+        )
+        raise ConfigError(RESUME_SETTING, str(origin), why)
+
+
 def why_other_training(member: MemberCore, manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
     """Return why a checkpoint belongs to another training; empty if it doesn't. See `changed_settings`."""
     if not same_model:
@@ -379,9 +458,17 @@ def agree_on_origin(member: MemberCore, origin: Path | None) -> Path | None:
     if len(set(gather_json(member.world(), origin and str(origin)))) > 1:
         raise ConfigError(RESUME_SETTING, folders.AUTO, NOT_SHARED)
     if member.rank == min(member.client.newest_view.ranks()):
-        print_origin(origin)
+        print_origin(member, origin)
     return origin
 
 
-def print_origin(origin: Path | None) -> None:
-    log.info(f"resumes from {origin}" if origin else "begins with step 1: this job has no checkpoint yet")
+def print_origin(member: MemberCore, origin: Path | None) -> None:
+    """Tell the user what `auto` has found, or passed over."""
+    if origin is not None:
+        log.info(f"resumes from {origin}")
+    elif not member.config.checkpoint.folder and (
+        skipped := next(folders.candidates(folders.AUTO, "", member.run_folder), None)
+    ):
+        log.warning(f"begins with step 1: {short_path(skipped)} is of another training, and stays")
+    else:
+        log.info("begins with step 1: this job has no checkpoint yet")

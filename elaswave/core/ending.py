@@ -21,13 +21,25 @@ from elaswave.config import ENDLESS
 from elaswave.core.client import SoloClient
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
-from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
+from elaswave.errors import (
+    ConfigError,
+    Damaged,
+    Differs,
+    Dismissed,
+    ElasWaveError,
+    Fenced,
+    LaunchError,
+    NumericsError,
+    PeerLost,
+    is_failure,
+)
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.status import this_worker
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
+from elaswave.state.checkpoint.lease import NotOwner
 
 LOOP_EXIT = Patch(
     name="loop-exit",
@@ -232,13 +244,28 @@ def leave_loop(member: Member, *, has_lost_member: bool = False) -> None:
             os._exit(exit_status(member))  # Python would swallow a SystemExit while it closes a loop
 
 
+def is_training(member: Member) -> bool:
+    """Return whether this worker has entered a training, and has neither finished nor left it."""
+    return member.views.is_recovered and not (member.has_finished or member.has_left)
+
+
+def leaves_good_state(error: BaseException | None) -> bool:
+    """Return whether an error ends a worker whose last committed step is worth saving.
+
+    It isn't if the state is damaged or incomplete, or if the job or its folder is no longer this worker's.
+    """
+    if isinstance(error, ElasWaveError):
+        is_refusal = isinstance(error, ConfigError | NumericsError | LaunchError)
+        return is_refusal and not isinstance(error, Differs | NotOwner)
+    return is_failure(error)
+
+
 def leave_with_block(member: Member, error: BaseException | None) -> None:
     """Clean up this worker when the script leaves the `with` block of its job, perhaps with an `error`.
 
     A failure is reported first; without one, a training that is still running is ended.
     """
-    is_training = member.views.is_recovered and not (member.has_finished or member.has_left)
-    if is_training and not (is_failure(error) or member.error_at_loop_exit):
+    if is_training(member) and not (is_failure(error) or member.error_at_loop_exit):
         leave_loop(member)
     member.body.end_job(has_failed=is_failure(error))
     if is_failure(error):

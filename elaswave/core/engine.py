@@ -44,6 +44,10 @@ class Engine:
         """Return the settings that must be equal on all members, by name. Call it once the data is known."""
         return {}
 
+    def structure(self) -> str:
+        """Return a digest of the model's structure, by which a checkpoint is known as its own; empty if unknown."""
+        return ""
+
     def prepare(self) -> None:
         """Do slow setup before this worker asks for a rank, as the others wait for it once it has one."""
 
@@ -164,7 +168,7 @@ class Engine:
         return world
 
     def save(self, timeout_s: float | None = None) -> None:
-        """Write the final checkpoint, if checkpoints are on; the default timeout is half of `collective_timeout_s`."""
+        """Save the last step of a job that ends early; the default timeout is half of `collective_timeout_s`."""
 
     def wait_saved(self, timeout_s: float) -> None:
         """Wait for a checkpoint that is being written."""

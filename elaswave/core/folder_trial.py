@@ -4,6 +4,7 @@ What only may cost a checkpoint is a warning, and delays no step.
 
 ## Limits (checkpoints): The trial of folders
 
+A config without `checkpoint.every_steps` needs a shared run folder, unless `checkpoint.save_last` is off.
 Before the first step, each node writes, renames, links, overwrites and deletes a small file. A job that could never
 complete a checkpoint is refused, also if one node that writes parts can rename folders, while another can't. A node
 that can't delete files, or that writes no part, only gets a warning. Storage that doesn't answer within 20 s isn't
@@ -169,7 +170,7 @@ class FolderTrial:
             to_try.append(TrialFolder(folder, "checkpoint.folder", is_needed=True, marks=folder))
         if member.run_folder is not None:
             marks = member.run_folder if self._checkpoints.keeps_only_last else None
-            to_try.append(TrialFolder(member.run_folder, "run.folder", marks=marks))
+            to_try.append(TrialFolder(member.run_folder, "run.folder", is_needed=marks is not None, marks=marks))
         return to_try
 
     def _try_folders(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:

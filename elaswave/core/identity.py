@@ -27,9 +27,7 @@ import platform
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -38,27 +36,24 @@ from torch.optim import Optimizer
 
 from elaswave.base.device import choose
 from elaswave.base.grouping import grouped
+from elaswave.base.redaction import is_secret, redacted
 from elaswave.communicator.torch_group import resolve
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
 from elaswave.launch.agent.started_script import original_of
-from elaswave.launch.command import Command
+from elaswave.launch.command import MAY_DIFFER
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.worker.unused_settings import peek_arguments
 from elaswave.state.numerics.threads import can_flush
 
 # Paths may differ between nodes, so scripts are compared by code, settings files by content, absolute paths not at all.
 
-MAY_DIFFER = "ELASWAVE_MAY_DIFFER"
-"""Comma-separated names of arguments that may differ between workers; `script` stands for the script itself."""
 PLACE_ARGUMENTS = frozenset(
     {"device", "gpu", "host", "hostname", "local_rank", "log_level", "master_addr", "master_port", "node_rank", "port"}
     | {"progress", "quiet", "rank", "verbose"}
 )
 """Arguments that say where a worker runs or how much it prints; many programs use these names."""
-SECRET = frozenset({"apikey", "credentials", "key", "password", "secret", "token"})
-"""Words in names of arguments whose values are never sent."""
 SETTINGS_SUFFIXES = frozenset({".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml"})
 """Suffixes of settings files, which programs read and don't write while they train; workers compare their content."""
 CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
@@ -66,8 +61,13 @@ CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
 Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
 
 
-def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return a digest of the script, and those of its arguments that affect the result, by readable name.
+def may_differ(name: str, environ: Mapping[str, str]) -> bool:
+    """Return whether the user has listed a name in `MAY_DIFFER`."""
+    return _normalized(name) in map(_normalized, environ.get(MAY_DIFFER, "").split(","))
+
+
+def script_digest(environ: Mapping[str, str]) -> str:
+    """Return a digest of the script's code as it was when the job began.
 
     Empty for a process without a script, such as a notebook or `python -c`, and for ElasWave's trainer, which is fully
     described by its config.
@@ -76,13 +76,36 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     spec = getattr(main, "__spec__", None)
     path = getattr(main, "__file__", None)
     if path is None or (spec is not None and spec.name == TRAINER_MODULE):
+        return ""
+    return _code_digest(original_of(path, environ))
+
+
+def structure_digest(models: Iterable[torch.nn.Module]) -> str:
+    """Return a digest of the kinds of the models' innermost modules, with the options of torch's own.
+
+    Wrappers and sharding don't count, as they may change with the workers. Nor do ElasWave's own modules, which the
+    config describes.
+    """
+    leaves = (module for model in models for module in model.modules() if next(module.children(), None) is None)
+    return digest_of([*filter(None, map(_description, leaves))])
+
+
+def _description(module: torch.nn.Module) -> str:
+    """Return a module's class, without the subclass that sharding gives it; empty for a module of ElasWave."""
+    kind = next(kind for kind in type(module).__mro__ if not kind.__module__.startswith("torch.distributed."))
+    if kind.__module__.startswith("elaswave."):
+        return ""
+    return f"{kind.__name__}({module.extra_repr() if kind.__module__.startswith('torch.nn.') else ''})"
+
+
+def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the script's digest, and those of its arguments that affect the result; empty without a script."""
+    if not (script := script_digest(environ)):
         return {}
-    may_differ = {_normalized(name) for name in environ.get(MAY_DIFFER, "").split(",")}
-    argument_values = {SCRIPT: _code_digest(original_of(path, environ))} | argument_identity(peek_arguments())
     return {
         name: value
-        for name, value in argument_values.items()
-        if _normalized(name.removeprefix("argument ").removesuffix(" text")) not in may_differ
+        for name, value in ({SCRIPT: script} | argument_identity(peek_arguments())).items()
+        if not may_differ(name.removeprefix("argument ").removesuffix(" text"), environ)
     }
 
 
@@ -93,7 +116,7 @@ def argument_identity(words: Sequence[str]) -> dict[str, str]:
     """
     return {
         f"argument {name}": " ".join(map(_comparable_value, values))
-        for name, values in grouped(_names_and_values(words)).items()
+        for name, values in grouped(_names_and_values(redacted(words))).items()
         if not (_normalized(name) in PLACE_ARGUMENTS or is_secret(name) or is_setting(name.lstrip("-")))
     }
 
@@ -126,30 +149,6 @@ def _names_and_values(words: Iterable[str]) -> Iterator[tuple[str, str]]:
 
 def _normalized(name: str) -> str:
     return name.strip().lstrip("-").replace("-", "_").lower()
-
-
-def is_secret(name: str) -> bool:
-    """Return whether a word of a name marks a secret, also in forms such as Hydra's `+hub.token`."""
-    return not SECRET.isdisjoint(re.split(r"[_.+]", _normalized(name)))
-
-
-def public_command() -> str:
-    """Return the job's command line for reports, with the values of secret arguments redacted."""
-    command = Command.of_this_job()
-    return str(replace(command, rest=redacted(command.rest)))
-
-
-def redacted(arguments: Sequence[str]) -> list[str]:
-    """Return command-line arguments with `SECRET` in place of the values of those named like a password or key."""
-    words = list[str]()
-    for before, word in pairwise(["", *arguments]):
-        name, equals, _ = word.partition("=")
-        is_value_of_secret = before.startswith("-") and "=" not in before and is_secret(before)
-        if equals and is_secret(name):
-            words.append(f"{name}=SECRET")
-        else:
-            words.append("SECRET" if is_value_of_secret and not word.startswith("--") else word)
-    return words
 
 
 def _comparable_value(value: str) -> str:

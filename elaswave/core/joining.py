@@ -13,12 +13,13 @@ from elaswave.communicator.dynamic import Communicator
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.client import Client, SoloClient
-from elaswave.core.identity import public_command, versions
+from elaswave.core.identity import versions
 from elaswave.core.interim import end_interim, next_training
 from elaswave.core.member import Member, Probe
 from elaswave.core.member_core import device_of
 from elaswave.core.recheck import entry
 from elaswave.errors import ConfigError, Dismissed
+from elaswave.launch.command import Command
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.worker import late_compiler, unused_settings
 from elaswave.launch.worker.node_client import BIND, NodeClient
@@ -131,6 +132,7 @@ def take_rank(member: Member) -> None:
     communicator = member.communicator
     recorder = member.recorder
     config = member.config
+    member.checkpoints.note_structure(member.engine.structure())
     is_new_member = member.view is None
     if is_new_member:
         unused_settings.check(config, informs_user=member.starts_as_main)
@@ -152,7 +154,7 @@ def take_rank(member: Member) -> None:
         run = config.run  # its name is that of the run folder, unless the config sets one
         name = run.name if "name" in run.model_fields_set else name_of(member.run_folder) or run.name
         settings = config.model_dump(mode="json")
-        recorder.emit(Run, config=settings, name=name, workers=len(view.members), command=public_command())
+        recorder.emit(Run, config=settings, name=name, workers=len(view.members), command=str(Command.of_this_job()))
         if not member.is_exact and member.device_kind != "cpu":
             why = "results are not bitwise reproducible; a failure, or another run, changes the last digits"
             log.warning(f"training.numerics = 'fast': {why}")

@@ -45,7 +45,6 @@ def try_restart(member: Member, why: str) -> None:
         return
     # 2. Save the last step, also if checkpoints are off: the state ends with these processes.
     member.engine.wait_for_copies()
-    member.checkpoints.keep_last_step()
     with suppress(LaunchError):
         if member.step:
             save_step(member)

@@ -10,11 +10,15 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
+from elaswave.base.redaction import shell_line
 from elaswave.config.given import SETTINGS_VARIABLE, Given, given_to_launcher, settings_among
 
 COMMAND_VARIABLE = "ELASWAVE_COMMAND"  # for workers: the `Command` as JSON
 RESUME = "checkpoint.resume"
-_REPEATED_VARIABLES = ("ELASWAVE_CHECKPOINT_", "ELASWAVE_RUNS", "ELASWAVE_SPARES", "ELASWAVE_MAY_DIFFER")
+MAY_DIFFER = "ELASWAVE_MAY_DIFFER"
+"""Comma-separated names of arguments that may differ between workers. `script` stands for the script itself, which may
+then differ from a checkpoint's, too; `optimizer` lets a loop resume with the saved options in place of the script's."""
+_REPEATED_VARIABLES = ("ELASWAVE_CHECKPOINT_", "ELASWAVE_RUNS", "ELASWAVE_SPARES", MAY_DIFFER)
 """Name prefixes of the environment variables that a command repeats, as they may have been set for it alone."""
 
 
@@ -45,7 +49,7 @@ class Command:
         return {COMMAND_VARIABLE: json.dumps(asdict(self))}
 
     def __str__(self) -> str:
-        """Return the command as a line that the user can paste into a shell."""
+        """Return the command as a line that the user can paste into a shell; variables stand for its secrets."""
         settings = [Given(key, value).word for key, value in self.settings.items()]
         variables = dict(self.variables)
         options = ["--faults", self.faults] if self.faults else []
@@ -53,8 +57,13 @@ class Command:
             options += settings
         elif settings:
             variables[SETTINGS_VARIABLE] = shlex.join(settings)
-        assignments = [f"{name}={shlex.quote(value)}" for name, value in sorted(variables.items())]
-        return " ".join([*assignments, shlex.join([*self.program, *options, *self.rest])])
+        assignments = [f"{name}={shell_line([value])}" for name, value in sorted(variables.items())]
+        return " ".join([*assignments, shell_line([*self.program, *options, *self.rest])])
+
+    def allowing(self, name: str) -> Self:
+        """Return this command with one more name in `MAY_DIFFER`, and without its faults."""
+        names = dict.fromkeys(f"{self.variables.get(MAY_DIFFER, '')},{name}".lstrip(",").split(","))
+        return replace(self, variables={**self.variables, MAY_DIFFER: ",".join(names)}, faults="")
 
     def with_settings(self, settings: Mapping[str, str], *, in_place_of: Collection[tuple[str, str]] = ()) -> Self:
         """Return this command with more settings for the launcher.

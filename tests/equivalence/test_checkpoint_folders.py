@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -43,7 +44,7 @@ def test_a_checkpoint_whose_writer_is_killed_is_reported_and_the_next_step_is_sa
     told = [note.text for note in history.notes if "interrupted the checkpoint of step 4" in note.text]
     assert len(told) == (steps[0] == 5)
     resume = f"--checkpoint.resume={folders.path_of_step(tmp_path / 'saved', steps[0])}"
-    with job_of(starter, tmp_path / "second", engine, resume) as job:
+    with job_of(starter, tmp_path / "second", engine, resume, "--checkpoint.every_steps=0") as job:
         assert digests(job.wait()) == {step: digest for step, digest in digests(history).items() if step > steps[0]}
 
 
@@ -89,6 +90,8 @@ def test_workers_complete_checkpoints_that_no_listing_shows(starter, tmp_path: P
         history = job.wait()
     assert [*saved(tmp_path)] == [2, 4, 6, 8]
     resume = f"--checkpoint.resume={folders.path_of_step(tmp_path / 'saved', 4)}"
+    for later in folders.list_checkpoints(tmp_path / "saved")[2:]:
+        shutil.rmtree(later)
     with job_of(starter, tmp_path / "second", engine, resume, workers=1, **variables) as job:
         assert digests(job.wait()) == {step: digest for step, digest in digests(history).items() if step > 4}
     assert saved(tmp_path) == {6: "second", 8: "second"}

@@ -273,3 +273,16 @@ def test_a_checkpoint_that_a_failure_has_cost_is_written_at_the_next_step(warm: 
     history = run(warm, folder, "stage-1", *words, variables={"KILLED_IN_SAVE": "6"})
     assert [note for note in history.notes if "interrupted the checkpoint of step 6" in note.text]
     assert sorted(path.name for path in folder.glob("checkpoints/*step-*")) == ["step-00000007", "step-00000012"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "last"), [("failed-2", 4), ("told-2", 5)])
+def test_an_early_end_saves_its_step_without_an_interval(warm: Starter, folder: Path, expected, name: str, last: int):
+    first = folder / "first"
+    words = "--run.name", name, "--checkpoint.save_last=true"
+    with MiniJob(warm, first, steps=STEPS, workers=2, overrides=words, module=SCRIPT, replace=False) as job:
+        while job.running:
+            assert job.ended(200), job.log()
+    assert [path.name for path in (first / "last").glob("*step-*")] == [f"step-{last:08d}"]
+    resumed = losses(run(warm, folder / "second", "stage-2", f"--checkpoint.resume={first}", workers=1))
+    assert resumed == pytest.approx({step: loss for step, loss in expected.items() if step > last}, rel=1e-4)

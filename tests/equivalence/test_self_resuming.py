@@ -75,14 +75,14 @@ def test_a_setup_that_fails_without_the_checkpoints_gets_them(healthy, tmp_path)
 
 @pytest.mark.parametrize(("words", "restarts", "step"), [(["moody"], 9, 10), pytest.param([], 0, 9, marks=slow)])
 def test_if_no_successor_can_join_all_restart_from_the_last_step(words, restarts, step, healthy, tmp_path):
-    """The job's checkpoint lies beside the script's own file."""
+    """Without an interval, the job's checkpoint stays out of `checkpoint.folder`, which may be another's."""
     beside = {"ELASWAVE_CHECKPOINT_FOLDER": str(tmp_path / "out")}
     printed = train(
         tmp_path, "accelerate", *words, faults=fault([0], "forward", step), restarts=restarts, environment=beside
     )
     assert result_in(tmp_path) == healthy("accelerate"), printed
     assert f"the job goes back to the checkpoint of step {step - 1}" in printed
-    assert (tmp_path / f"out/step-{step - 1:08d}").exists()
+    assert [path.parent.name for path in tmp_path.rglob(f"step-{step - 1:08d}")] == ["last"]
     assert "Decide by" not in printed
 
 

@@ -65,7 +65,7 @@ def test_survivors_save_if_no_replacement_comes(job: TrainJob):
     output = run(job, 2, status=1, restarts=0, IMPATIENT="1", **variables)
     assert "no replacement has come" in output
     assert "The job ends after step 2" in output
-    (checkpoint,) = job.run_folder.glob("checkpoints/step-*")
+    (checkpoint,) = job.run_folder.glob("last/step-*")
     assert told("bits", alone(f"--checkpoint.resume={checkpoint}", **SMALL)) == told("bits", alone(**SMALL))
 
 

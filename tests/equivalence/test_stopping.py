@@ -58,7 +58,7 @@ def test_one_worker_that_fails_is_replaced_and_a_bug_of_all_ends_the_job(job: Tr
     assert any("the disk of rank 1 is flaky" in e["reason"] for e in job.events if e["kind"] == "view")
 
     spared = {"ELASWAVE_SPARES": "1"}  # a spare that takes a place finds nobody who has the state
-    bug = job.torchrun(2, command=command("bug", "--checkpoint.every_steps=50"), environment=spared)
+    bug = job.torchrun(2, command=command("bug"), environment=spared)
     assert job.ended(bug) == 1, job.story()
     shown = job.output(bug)
     assert shown.count("Traceback") == 1
@@ -66,12 +66,31 @@ def test_one_worker_that_fails_is_replaced_and_a_bug_of_all_ends_the_job(job: Tr
     assert "step 3 is saved" in shown
 
 
+@pytest.mark.parametrize(
+    ("how", "settings"),
+    [
+        ("nan", ["--parallelism.stages=2"]),
+        pytest.param("nan", ["--checkpoint.every_steps=50"], marks=pytest.mark.slow),
+        pytest.param("label", ["--parallelism.stages=2"], marks=pytest.mark.slow),
+    ],
+)
+def test_an_error_in_one_stage_leaves_the_last_good_step_and_nothing_unfinished(job: TrainJob, how, settings):
+    job.hurry()
+    agent = job.torchrun(2, command=command(how, *settings), environment={"ELASWAVE_SPARES": "1"})
+    assert job.ended(agent) == 1, job.story()
+    saved = folders.resolve(str(job.run_folder))
+    last = job.history().commits[-1]
+    assert read_manifest(saved).digest == last.digest
+    assert re.search(rf"step {last.step} is saved\. To resume: .*resume=\S+{saved.name}", job.output(agent))
+    assert not [*job.run_folder.rglob(".step-*")]
+
+
 def test_a_job_that_is_told_to_stop_saves_the_step_and_says_how_to_go_on(job: TrainJob):
     """On two nodes, which may hear of it in different steps; a shell script of the user's own starts each worker."""
     wrapper = job.folder / "wrapper.sh"
     wrapper.write_text(f'#!/usr/bin/env bash\nulimit -c 0\n{sys.executable} "$@"\n')
     wrapper.chmod(0o755)
-    started = [str(wrapper), *command("never", "--checkpoint.every_steps=50")]
+    started = [str(wrapper), *command("never")]
     agents = [job.torchrun(1, "2:2", options=["--no-python"], command=started) for _ in range(2)]
     job.wait_running(1, 2)
     for agent in agents:
@@ -80,8 +99,8 @@ def test_a_job_that_is_told_to_stop_saves_the_step_and_says_how_to_go_on(job: Tr
     shown = "".join(map(job.output, agents))
     told = re.search(r"stopped after step (\d+) of 60\. To resume: .*--checkpoint.resume=(\S+)", shown)
     assert told, shown
-    assert told[2].endswith(f"checkpoints/step-{int(told[1]):08d}")
-    assert read_manifest(job.run_folder / "checkpoints" / f"step-{int(told[1]):08d}").step == int(told[1])
+    assert told[2].endswith(f"last/step-{int(told[1]):08d}")
+    assert read_manifest(job.run_folder / "last" / f"step-{int(told[1]):08d}").step == int(told[1])
     assert "behind the loop" not in shown
     assert "Traceback" not in shown
     job.check_clean()

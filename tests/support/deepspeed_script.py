@@ -87,7 +87,7 @@ def main(argv: Sequence[str]) -> int:
     """Train with the ZeRO stage that `--run.name` tells, such as `stage-2`.
 
     As `saved-1` save by DeepSpeed itself; as `kept-2` build all engines around one net; as `told-1` be told to end in
-    step 4; as `left-1` leave the loop after step 5.
+    step 4; as `left-1` leave the loop after step 5; as `failed-1` raise an error within step 5.
     """
     config = load_command(argv, "deepspeed_script")
     settings = SETTINGS | {"zero_optimization": {"stage": int(config.run.name[-1])}}
@@ -103,6 +103,8 @@ def main(argv: Sequence[str]) -> int:
                     x, y = batch(attempt.step, number)
                     scores = engine(x)
                     loss = cross_entropy(scores, y)
+                    if config.run.name.startswith("failed") and attempt.step == 5:
+                        raise ValueError("a bug that all workers meet")
                     engine.backward(loss)
                     engine.step()
                     losses.append(loss.item())

@@ -10,10 +10,26 @@ from support.paced import pause
 import elaswave as ew
 
 
+class Spoiled(Numbers):
+    """Has a NaN in the inputs of one sample, or a label for which the last stage raises an error."""
+
+    def __init__(self, how: str) -> None:
+        self.how = how
+
+    def sample(self, index: int) -> torch.Tensor:
+        row = super().sample(index).float()
+        if index == 3 * 16:
+            row[0 if self.how == "nan" else -1] = torch.nan if self.how == "nan" else 99
+        return row
+
+    def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        return rows[:, :8], rows[:, 8:].long()
+
+
 def main(how: str, settings: list[str]) -> None:
     network = Classifier()
     with ew.join(ew.load_config(None, settings)) as job:
-        model = job.pipeline(network, Numbers())
+        model = job.pipeline(network, Spoiled(how) if how in ("nan", "label") else Numbers())
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=1e-2), model)
         for attempt in job.attempts():
             with attempt:

@@ -20,7 +20,9 @@ from elaswave.core import speeds
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
+from elaswave.core.ending import is_training, leave_with_block, leaves_good_state
 from elaswave.core.engine import Engine, StepResult
+from elaswave.core.identity import structure_digest
 from elaswave.core.member import Member
 from elaswave.core.profile import SINGLE_LAYER
 from elaswave.core.speeds import StragglerDetector
@@ -225,13 +227,17 @@ class Training(Engine):
         self.state.send_copies(member.step)
         self.speeds.learn(member, member.step, self._speed_reports)
         if self.member.checkpoints.is_due(member.step):
-            self.save()
+            self._write()
         member.reach(StepPart.SNAPSHOT)
 
     def save(self, timeout_s: float | None = None) -> None:
+        self.member.checkpoints.keep_last_step()
+        self._write()
+
+    def _write(self) -> None:
         """Save the current state, unless that was done. A full disk doesn't end the training. Every worker calls it."""
         member = self.member
-        if member.checkpoints.are_on and member.step != self._tried_saving_step:
+        if member.checkpoints.saves_at_end and member.step != self._tried_saving_step:
             checkpoints.save(member, self.engine.real, self.state.layouts[0])
             self._tried_saving_step = member.step
 
@@ -281,6 +287,7 @@ class Training(Engine):
         job_batch = next(filter(None, batches), None)  # newcomers take over the batch that the job began with
         self.batch = Batch(**job_batch) if job_batch else batch_of(self.settings, group.size)
         self.engine.set_real(self.build(settings_for_ranks(self.settings, self.batch, group.size)))
+        self.member.checkpoints.note_structure(structure_digest([self.engine.real.module]))
 
     def _restore_state(self) -> None:
         """Restore the newest state, of the workers or a checkpoint; if there is none, the engine starts as built."""
@@ -333,7 +340,24 @@ class Training(Engine):
 
     def finish(self) -> None:
         self.wait_for_copies()
-        self.save()
+        self._write()
+
+    def leave_job(self, error: BaseException | None) -> None:
+        """Close the member when the script leaves the job; if an error ends the training, save the last step first."""
+        if is_training(self.member) and leaves_good_state(error):
+            self._save_before_failing()
+        leave_with_block(self.member, error)
+
+    def _save_before_failing(self) -> None:
+        """Write this worker's part of the last committed step, unless a recovery has left it without an engine."""
+        member = self.member
+        member.checkpoints.keep_last_step()
+        is_unsaved = member.checkpoints.saves_at_end and member.step != self._tried_saving_step
+        if is_unsaved and self.engine.real is not None and self.state.layouts:
+            member.checkpoints.stop_estimate.begin_saving()
+            member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
+            self.state.reset_buffers(member.step)
+            checkpoints.save_before_failing(member, self.engine.real, self.state.layouts[0])
 
 
 def _describe_shares(batch: Batch, size: int) -> str:

@@ -13,7 +13,6 @@ from typing import Any, Self
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, Config, Numerics
 from elaswave.core import session
-from elaswave.core.ending import leave_with_block
 from elaswave.core.joining import connect
 from elaswave.core.member import Member
 from elaswave.core.step import begin_attempt, end_attempt, offer_steps
@@ -120,7 +119,7 @@ class Job(Handle):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        leave_with_block(self.member, error)
+        self._training.leave_job(error)
 
 
 class Attempt:

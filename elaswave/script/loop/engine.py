@@ -13,7 +13,7 @@ from elaswave.communicator.channel import GroupSpec
 from elaswave.communicator.group import Group
 from elaswave.core.ending import error_after_saving
 from elaswave.core.engine import Engine, StepResult
-from elaswave.core.identity import job_identity
+from elaswave.core.identity import job_identity, structure_digest
 from elaswave.core.member import Member
 from elaswave.errors import Dismissed, PeerLost, is_failure
 from elaswave.run.event_fields import RecoveryFields
@@ -63,6 +63,9 @@ class LoopEngine(Engine):
     def identity(self) -> dict[str, str]:
         return job_identity(self.member.config, self.loop.data.digest, self.loop.kept.training_identity())
 
+    def structure(self) -> str:
+        return structure_digest(self.loop.kept.modules)
+
     @property
     def is_main(self) -> bool | None:
         return main_tasks.is_main_in(self.loop)
@@ -102,6 +105,8 @@ class LoopEngine(Engine):
     def save(self, timeout_s: float | None = None) -> None:
         """Save the state when the job is told to stop, and let the script do so in its own way with `on_stop`."""
         loop = self.loop
+        if self.on_stop is None:
+            self.member.checkpoints.keep_last_step()
         loop.checkpointing.save_last()
         if self.on_stop is not None and loop.workers.is_first:
             self.stop_advice = self.on_stop()

@@ -5,8 +5,8 @@ with one state, and `.gone-...` is being deleted. So whenever a process is kille
 gives way to another of its name is `<name>.replaced-...` until that is complete, and counts as a checkpoint.
 Where folders can't be renamed, `uploads` writes in place, and only a folder with a manifest is complete.
 
-Several trainings may use one folder, one after another. So every checkpoint has the name of the run that wrote it, and
-the newest is the one with the largest step of the run that began last.
+Every checkpoint has the name of the run that wrote it, and the newest is the one with the largest step of the run that
+began last. Pruning deletes those of another run only if the new checkpoint continues their training.
 
 ## Limits (checkpoints): A framework's save that is interrupted
 
@@ -24,8 +24,10 @@ are killed during a framework's save:
 import contextlib
 import errno
 import json
+import math
 import os
 import re
+import shlex
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
@@ -46,6 +48,7 @@ from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, M
 from elaswave.state.checkpoint.remote import is_remote
 
 KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
+DATA_PREFIX = "data-"  # of the subfolder of one attempt, where folders can't be renamed
 METADATA = ".metadata"  # torch's list of the pieces of sharded tensors
 
 
@@ -132,7 +135,8 @@ def temporary_folder() -> Iterator[Path]:
 
 
 SUBFOLDER = "checkpoints"  # subfolder of a run folder
-LAST_SUBFOLDER = "last"  # has the last step of a run without checkpoints; `AUTO` doesn't look there
+LAST_SUBFOLDER = "last"  # has the last step of a run without checkpoints
+CONTINUES_FILE = "continues"  # in a run folder: names the earlier run whose checkpoints this one prunes with its own
 
 AUTO = "auto"  # value of `checkpoint.resume`: resume from the newest checkpoint of this job, if there is one
 
@@ -193,7 +197,7 @@ def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path
     return dict(sorted(runs.items(), key=lambda item: (_run_order(item[1]), step_of(item[0])))), incomplete
 
 
-def newest_of_run(parent: Path, run: str) -> Path | None:
+def newest_of_run(parent: Path, run: str | None) -> Path | None:
     return next(reversed(list_checkpoints(parent, run)), None)
 
 
@@ -271,8 +275,7 @@ def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unc
         folder = earlier[0]
     if (folder / MANIFEST_FILE).is_file():
         return folder
-    checkpoints = list_checkpoints(folder) or list_checkpoints(folder / SUBFOLDER) or _in_configured_folder(folder)
-    checkpoints = checkpoints or list_checkpoints(folder / LAST_SUBFOLDER)
+    checkpoints = list_checkpoints(folder) or in_run_folder(folder) or _in_configured_folder(folder)
     checkpoints = checkpoints or [aside for aside in _replaced_by(folder) if (aside / MANIFEST_FILE).is_file()]
     if (chosen := _newest_undamaged(reversed(checkpoints), damage)) is not None:
         return chosen
@@ -297,6 +300,11 @@ def _in_configured_folder(run_folder: Path) -> list[Path]:
     return list_checkpoints(parse_path(configured_folder), run_folder.name) if configured_folder else []
 
 
+def in_run_folder(run_folder: Path) -> list[Path]:
+    """Return the checkpoints that a run has written to its own folder, oldest first."""
+    return list_checkpoints(run_folder / SUBFOLDER) or list_checkpoints(run_folder / LAST_SUBFOLDER)
+
+
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     """Return the folders of earlier runs in the same parent folder, newest first.
 
@@ -310,17 +318,31 @@ def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     return [run for _, run in sorted(earlier, reverse=True) if not same_name or is_same_job(run, run_folder)]
 
 
-def may_resume(resume: str, folder: str, run_folder: Path | None) -> bool:
-    """Return whether the setting `resume` names a checkpoint, or `auto` has any to choose from.
+def candidates(resume: str, folder: str, run_folder: Path | None) -> Iterator[Path]:
+    """Yield the checkpoints that the setting `resume` may lead to, newest first; `folder` is `checkpoint.folder`.
 
-    `folder` is `checkpoint.folder`. This needs neither the model nor the data, so a checkpoint of another training
-    counts, too.
+    This needs neither the model nor the data, so checkpoints of another training count, too. Those of the present run
+    come first: when a replacement asks, the one that the run began from may be pruned.
     """
+    if not resume:
+        return
+    if run_folder is not None:
+        yield from reversed(
+            list_checkpoints(parse_path(folder), run_folder.name) if folder else in_run_folder(run_folder)
+        )
     if resume != AUTO:
-        return bool(resume)
+        yield resolve(resume, run_folder)
+    elif folder:
+        yield from reversed(list_checkpoints(parse_path(folder)))
+    elif run_folder is not None:
+        for run in runs_before(run_folder, same_name=True):
+            yield from reversed(in_run_folder(run))
+
+
+def may_resume(resume: str, folder: str, run_folder: Path | None) -> bool:
+    """Return whether the setting `resume` names a checkpoint, or `auto` has any `candidates`."""
     try:
-        runs = [] if folder or run_folder is None else runs_before(run_folder, same_name=True)
-        return any(map(list_checkpoints, [parse_path(folder)] if folder else [run / SUBFOLDER for run in runs]))
+        return any(candidates(resume, folder, run_folder)) if resume == AUTO else bool(resume)
     except Exception:  # each store has errors of its own, which the job tells when it opens the folder
         return True
 
@@ -343,17 +365,21 @@ def find_resumable(
     """
     if config.checkpoint.folder:
         newest = _newest_undamaged(reversed(_list_of_training(parse_path(config.checkpoint.folder), number)), damage)
-        if newest is None:
-            return None
-        manifest = read_manifest(newest)
-        check_manifest(manifest, config, newest)
-        if why := differs(manifest):
-            remedy = f"name another folder for this one, or resume from that one with --checkpoint.resume={newest}"
-            raise ConfigError("checkpoint.folder", config.checkpoint.folder, f"has another training: {why}; {remedy}")
-        return newest
+        return None if newest is None else _checked(newest, config, differs)
     if run_folder is None:
         raise ConfigError(RESUME_SETTING, AUTO, "this job has no run folder; name the place in checkpoint.folder")
     return _newest_undamaged(_of_earlier_runs(config, run_folder, differs), damage)
+
+
+def _checked(newest: Path, config: Config, differs: Callable[[Manifest], str]) -> Path:
+    """Return the newest checkpoint of `checkpoint.folder`; raise ConfigError if it is of another training."""
+    manifest = read_manifest(newest)
+    check_manifest(manifest, config, newest)
+    if why := differs(manifest):
+        option = shlex.quote(f"--{RESUME_SETTING}={newest}")
+        remedy = f"name another folder for this one, or resume from that one with {option}"
+        raise ConfigError("checkpoint.folder", config.checkpoint.folder, f"has another training: {why}; {remedy}")
+    return newest
 
 
 def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manifest], str]) -> Iterator[Path]:
@@ -362,7 +388,7 @@ def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manife
     Checkpoints that don't tell their training are included.
     """
     for run in runs_before(run_folder, same_name=True):
-        for folder in reversed(list_checkpoints(run / SUBFOLDER)):
+        for folder in reversed(in_run_folder(run)):
             if run_of(folder) is not None and not _is_same_training(folder, config, differs):
                 break
             yield folder
@@ -391,7 +417,7 @@ def newest_by_pointer(
         return None
     if is_complete(folder):
         return folder
-    for parent in (folder, folder / SUBFOLDER):
+    for parent in (folder, folder / SUBFOLDER, folder / LAST_SUBFOLDER):
         if not parent.is_dir():
             continue
         others = [child for child in parent.iterdir() if child.is_dir() and not child.name.startswith(".")]
@@ -440,34 +466,85 @@ def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
     return not rest and count > 0 and newest // every_steps - number < 2 * level
 
 
-def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
-    """Delete all but the newest `keep` checkpoints beside the one just `written`, and older unfinished ones.
+def take_over(origin: Path, run_folder: Path) -> None:
+    """Let a run prune the checkpoints of the earlier run in which `auto` has found its `origin`, as after a requeue.
 
-    Those of other runs go first. `stays`, given a checkpoint's step and the newest one, spares further ones of the same
-    run. Its later ones always stay: the writer may have been suspended, while the job has continued without it.
+    That run must have had `auto`, too; otherwise it is no earlier start of the same job.
+    """
+    remove_unfinished(origin.parent)
+    if read_manifest(origin).setting("checkpoint", "resume") == AUTO:
+        write_file(run_folder / CONTINUES_FILE, origin.parent.parent.name)
+
+
+def _taken_over(run_folder: Path) -> list[Path]:
+    """Return the checkpoints of the earlier runs that a run continues, oldest first; see `take_over`."""
+    checkpoints = list[Path]()
+    with contextlib.suppress(OSError, ValueError):
+        while True:
+            earlier = run_folder.with_name((run_folder / CONTINUES_FILE).read_text())
+            if _run_order(earlier.name) >= _run_order(run_folder.name) or not (left := in_run_folder(earlier)):
+                break
+            checkpoints[:0] = left
+            run_folder = earlier
+    return checkpoints
+
+
+def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
+    """Delete all but the newest `keep` checkpoints of the training that has just `written` one, and unfinished ones.
+
+    `stays`, given a checkpoint's step and the newest one, spares further ones. Later steps always stay: the writer may
+    have been suspended, while the job has continued without it.
     """
     parent = written.parent
-    runs, incomplete = _runs_by_checkpoint(parent)
+    runs = _runs_by_checkpoint(parent)[0]
     if written not in runs:  # it is being replaced, or was pruned by a later one
         return
-    run = runs[written]
-    # The sort is stable: other runs first, then this run by age, and `written` last.
-    in_deletion_order = sorted(runs, key=lambda path: (runs[path] == run, path.name == written.name))
     newest = step_of(written)
-    for old in in_deletion_order[:-keep]:
-        if runs[old] != run or not (step_of(old) > newest or stays(step_of(old), newest)):
+    taken_over = _taken_over(parent.parent) if parent.name in (SUBFOLDER, LAST_SUBFOLDER) else []
+    older = sorted((path for path in [*taken_over, *runs] if step_of(path) < newest), key=step_of)
+    for old in [*older, written][:-keep]:
+        is_own = runs.get(old) == runs[written] is not None
+        if not stays(step_of(old), newest) and (is_own or _continues(written, old)):
             remove(old)
+    remove_unfinished(parent, before=newest)
+
+
+def _continues(newer: Path, older: Path) -> bool:
+    """Return whether two checkpoints are known to be of one training."""
+    try:
+        return read_manifest(newer).continues(read_manifest(older))
+    except ConfigError:
+        return False
+
+
+def remove_unfinished(parent: Path, before: float = math.inf) -> None:
+    """Delete what interrupted saves of the steps `before` one, and interrupted deletions, have left in a folder."""
+    if not is_remote(parent) and not parent.is_dir():
+        return
     if not storage.renames(parent):
+        complete, incomplete = _runs_by_checkpoint(parent)
         for path in incomplete:
-            if step_of(path) < newest:
+            if step_of(path) < before:
                 remove(path)
+        for path in [*complete][-1:] if before == math.inf else ():  # older ones go with their remains
+            _remove_other_attempts(path)
         return
     for path in parent.iterdir():
         match = _UNFINISHED.fullmatch(path.name)
         if path.name.startswith(".gone-"):
             shutil.rmtree(path, ignore_errors=True)
-        elif match and int(match[1]) < newest:
+        elif match and int(match[1]) < before:
             remove(path)
+
+
+def _remove_other_attempts(checkpoint: Path) -> None:
+    """Delete what interrupted uploads of the same step have left inside a complete checkpoint."""
+    with contextlib.suppress(ConfigError):
+        attempt = read_manifest(checkpoint).attempt
+        for name in remote.names_in(checkpoint) if attempt else ():
+            if name.startswith(DATA_PREFIX) and name != DATA_PREFIX + attempt:
+                lease.confirm(checkpoint)
+                remote.delete_folder(checkpoint / name)
 
 
 def remove(folder: Path) -> None:

@@ -17,6 +17,7 @@ FORMAT = 1
 MANIFEST_BYTES_MAX = 64 << 20
 
 RESUME_SETTING = "checkpoint.resume"
+SEED_SETTING = "torch.manual_seed"  # in `Manifest.made`
 CONFIG_RATES = "config"
 NOT_IN_FIRST_RELEASE = "device"  # a setting of `[training]` that the first release didn't have
 MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
@@ -39,6 +40,7 @@ class Manifest:
         versions: the versions of software that changes bits, such as torch.
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
         made: settings of the optimizer as the script made it, by dotted key; the state may have later ones.
+        code: digests of the `script` and of the structure of its `model`, as far as they are known.
         rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
         model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
         attempt: the name of the one save that all the checkpoint's files come from.
@@ -58,6 +60,7 @@ class Manifest:
     versions: Mapping[str, str]
     run: str = ""
     made: Mapping[str, str] = field(default_factory=dict)
+    code: Mapping[str, str] = field(default_factory=dict)
     rates: str = ""
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
@@ -80,8 +83,23 @@ class Manifest:
             "training", {NOT_IN_FIRST_RELEASE: ""}
         )
 
+    def continues(self, older: "Manifest") -> bool:
+        """Return whether this is a later step of the same training. Some scripts choose a new seed at each start."""
+        options = (self.made.keys() & older.made.keys()) - {SEED_SETTING}
+        return (
+            self.step > older.step
+            and (self.corpus, self.setting("training", "seed")) == (older.corpus, older.setting("training", "seed"))
+            and all(self.made[name] == older.made[name] for name in options)
+            and not changed_code(older.code, self.code)
+        )
+
     def to_json(self) -> str:
         return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
+
+
+def changed_code(stored: Mapping[str, str], present: Mapping[str, str]) -> list[str]:
+    """Return the names of the digests that differ between two values of `Manifest.code`; an unknown one doesn't."""
+    return [name for name, digest in stored.items() if present.get(name, digest) != digest]
 
 
 INHERITING_VALUES = {

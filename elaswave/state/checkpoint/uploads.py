@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from elaswave.state.checkpoint import folders, lease, remote
+from elaswave.state.checkpoint.folders import DATA_PREFIX
 from elaswave.state.checkpoint.manifests import MANIFEST_BYTES_MAX, MANIFEST_FILE
 
-DATA_PREFIX = "data-"
 NO_FILES: Mapping[str, bytes] = {}
 
 

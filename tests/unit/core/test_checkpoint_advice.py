@@ -28,10 +28,10 @@ def resuming(checkpoint: Path | str) -> str:
     return f"ELASWAVE_SETTINGS=--checkpoint.resume={checkpoint} torchrun a.py"
 
 
-def written(parent: Path, step: int, run: str) -> Path:
+def written(parent: Path, step: int, run: str, **code: str) -> Path:
     folder = folders.path_of_step(parent, step)
     folder.mkdir(parents=True, exist_ok=True)
-    whole = replace(part_of(0, step).manifest, run=run)
+    whole = replace(part_of(0, step).manifest, run=run, code=code)
     folders.write_file(folder / MANIFEST_FILE, whole.to_json())
     return folder
 
@@ -58,7 +58,9 @@ def test_only_checkpoints_of_this_run_are_advised(tmp_path: Path, before: str):
 
 
 def test_without_checkpoints_nothing_is_advised(tmp_path: Path):
-    told = Checkpoints(from_mapping({}), tmp_path / NAME, Recorder()).stop_message(3)
+    checkpoints = Checkpoints(from_mapping({"checkpoint": {"every_steps": 0}}), tmp_path / NAME, Recorder())
+    checkpoints.keep_last_step()
+    told = checkpoints.stop_message(3)
     assert "Nothing was saved" in told
     assert "--checkpoint.resume" not in told
 
@@ -84,3 +86,38 @@ def test_a_folder_of_the_user_is_no_later_training(tmp_path: Path, monkeypatch: 
     check_resume(config, 0)
     with pytest.raises(ConfigError, match="another training"):  # the first one has taken it
         check_resume(config, 1)
+
+
+@pytest.mark.parametrize("step", [None, 5], ids=["from step 1", "a branch"])
+def test_a_run_writes_to_a_used_folder_only_if_it_goes_on_from_the_newest(tmp_path: Path, step: int | None):
+    paths = {saved: written(tmp_path, saved, "20260101-000000-a") for saved in (5, 10)}
+    settings = {"every_steps": 5, "folder": str(tmp_path), "resume": str(paths.get(step, ""))}
+    checkpoints = Checkpoints(from_mapping({"checkpoint": settings}), tmp_path / NAME, Recorder())
+    with pytest.raises(ConfigError, match=f"another run, up to .*step-00000010.*{resuming('auto')}"):
+        checkpoints.begin_from(paths.get(step))
+    checkpoints.begin_from(paths[10])
+
+
+def test_a_last_step_stays_out_of_the_folder_of_others(tmp_path: Path):
+    written(tmp_path, 5, "20260101-000000-a")
+    checkpoints = Checkpoints(from_mapping({"checkpoint": {"folder": str(tmp_path)}}), tmp_path / NAME, Recorder())
+    checkpoints.begin_from(None)
+    assert checkpoints.path_of(5) == tmp_path / NAME / "last/step-00000005"
+
+
+@pytest.mark.parametrize("part", ["script", "model"])
+def test_auto_stops_at_other_code_unless_that_is_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str):
+    origin = written(tmp_path / "20260101-000000-a/checkpoints", 5, "20260101-000000-a", **{part: "before"})
+    checkpoints = Checkpoints(from_mapping({"checkpoint": {"resume": "auto"}}), tmp_path / NAME, Recorder())
+    checkpoints.note_structure("after")
+    with pytest.raises(ConfigError, match=f"the {part} changed .*anyway: ELASWAVE_MAY_DIFFER=script torchrun a.py$"):
+        checkpoints.begin_from(origin)
+    monkeypatch.setenv("ELASWAVE_MAY_DIFFER", "script")
+    checkpoints.begin_from(origin)
+
+
+def test_auto_does_not_start_over_after_an_edit_that_makes_another_training(tmp_path: Path):
+    skipped = written(tmp_path / "20260101-000000-a/last", 5, "20260101-000000-a", script="before")
+    checkpoints = Checkpoints(from_mapping({"checkpoint": {"resume": "auto"}}), tmp_path / NAME, Recorder())
+    with pytest.raises(ConfigError, match=f"the script changed .*anyway: {resuming(skipped)}$"):
+        checkpoints.begin_from(None)

@@ -1,12 +1,16 @@
 """Of a worker's command line counts what decides the result, and not where it runs."""
 
+import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
 
 import pytest
+from torch import nn
 
-from elaswave.core.identity import argument_identity, command_identity, redacted
+from elaswave.base.redaction import redacted
+from elaswave.core.identity import argument_identity, command_identity, structure_digest
+from elaswave.launch.command import Command
 
 
 def test_arguments_are_told_by_name_or_number():
@@ -94,3 +98,39 @@ def test_the_user_may_excuse_arguments_and_the_script(main: ModuleType, monkeypa
 def test_a_secret_with_a_dotted_name_is_neither_sent_nor_shown(line):
     assert argument_identity(line.split()) == {}
     assert redacted(line.split()) == line.replace("abc", "SECRET").split()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--hub_token hidden",
+        "--hftoken=hidden",
+        "--accessKey hidden=more",
+        "db.passwd=hidden",
+        "--db postgres://me:hidden@host/data",
+        "https://host/data?a=1&X-Amz-Signature=hidden",
+        '--options {"api_key":"hidden"}',
+        f"-t hf_hidden{'a' * 20}",
+        "--login hidden-in-a-variable",
+    ],
+)
+def test_a_command_shows_no_secret_and_sends_none(line, monkeypatch):
+    monkeypatch.setenv("WANDB_API_KEY", "hidden-in-a-variable")
+    assert "hidden" not in str(Command(program=["run"], rest=line.split()))
+    assert "hidden" not in str(argument_identity(line.split()))
+
+
+def test_a_shell_gets_the_words_of_a_command_or_runs_nothing():
+    rest = ["my $(file)", "--max_tokens", "5", "--hub_token=a b", "--password", "c'd", ""]
+    line = str(Command(program=["printf", "%s|"], rest=rest))
+    secrets = {"SECRET_HUB_TOKEN": "a b", "SECRET_PASSWORD": "c'd"}
+    assert subprocess.check_output(line, shell=True, env=secrets, text=True, timeout=60).split("|")[:-1] == rest
+    assert not subprocess.run(line, shell=True, env={}, capture_output=True, timeout=60, check=False).stdout
+
+
+def test_a_structure_has_the_kinds_and_options_of_modules_but_no_wrappers():
+    def digest(*modules: nn.Module) -> str:
+        return structure_digest([nn.Sequential(nn.Linear(2, 2), *modules)])
+
+    assert len({digest(nn.Tanh()), digest(nn.ReLU()), digest(nn.Dropout(0.1)), digest(nn.Dropout(0.2))}) == 4
+    assert digest(nn.Sequential(nn.Tanh())) == digest(nn.Tanh())

@@ -1,7 +1,7 @@
-"""Saves the state when a script is refused as not elastic after it has trained too much to begin again.
+"""Saves a loop's state when an error ends its job, or a refusal after it has trained too much to begin again.
 
-The state is also saved if an error of an unedited script ends the job, as the cause may be elaswave. One worker alone
-may be refused or fail, at any line. So the workers have no group here, and use files in the run folder.
+One worker alone may be refused or fail, at any line. So the workers have no group here, and use files in the run
+folder.
 
 ## Limits (scripts that restart): What is saved after a late refusal or error
 
@@ -27,6 +27,7 @@ from elaswave.base import omissions
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
+from elaswave.core.ending import leaves_good_state
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.launch.command import short_path
 from elaswave.launch.worker import exit_report
@@ -77,7 +78,6 @@ class LateRefusal:
         """Write an emergency checkpoint for a script that ends with an error, if that error ends the job.
 
         The cause may be a refusal (elaswave rejects the script as not elastic) or an error, here or in another worker.
-        The cause may be a refusal or an error, here or in another worker.
         """
         loop = self._loop
         member = loop.member
@@ -85,11 +85,12 @@ class LateRefusal:
         has_state = loop.status.step_is_abandoned or not loop.is_catching_up
         if folder is None or self._is_done or not (has_state and member.has_committed_step):
             return
-        may_be_ours = this_worker.is_unedited or omissions.is_of_bookkeeping(error)
+        if not leaves_good_state(error):
+            return
         try:
             if isinstance(error, ElasWaveError):
                 self._save_after_refusal(folder, error)
-            elif isinstance(error, Exception) and may_be_ours and member.step >= FALLBACK_STEPS_MAX:
+            elif member.step >= FALLBACK_STEPS_MAX or not this_worker.is_unedited:
                 self._is_done = True
                 self._save_after_error(folder, error)
         except Exception as failure:  # it must not hide the script's error
@@ -101,18 +102,15 @@ class LateRefusal:
         Marker files in the run `folder` say what has happened in other workers. Nothing is saved if the rejected script
         may still fall back to a run without elasticity.
         """
-        has_ended_by_error = type(error) is LaunchError and (folder / FAILED_FILE).exists()
         is_refused = is_refusal(error) or (folder / REFUSED_FILE).exists()
-        if has_ended_by_error or (is_refused and not this_worker.may_fall_back):
+        has_ended_by_error = not is_refused or (type(error) is LaunchError and (folder / FAILED_FILE).exists())
+        if has_ended_by_error or not (this_worker.is_unedited and this_worker.may_fall_back):
             self._is_done = True
             self._remedy = MEND_ERROR if has_ended_by_error else CHANGE_REFUSED
             self._save_last(folder)
 
-    def _save_after_error(self, folder: Path, error: Exception) -> None:
-        """Save the state after the script's own error, if the job ends with it or may end without repeating that code.
-
-        Under torchrun the script might not have had this error, and would then have saved its work.
-        """
+    def _save_after_error(self, folder: Path, error: BaseException) -> None:
+        """Save the state after the script's error, if the job ends with it or may end without repeating that code."""
         loop = self._loop
         self._remedy = MEND_ERROR
         with suppress(OSError):
@@ -123,7 +121,7 @@ class LateRefusal:
             # After a loop the others may end the job without repeating what has failed here.
             self._save_own_part(folder, is_first=_create(self._saved_file(folder)))
 
-    def _ends_job(self, error: Exception) -> bool:
+    def _ends_job(self, error: BaseException) -> bool:
         """Report the script's error, wait briefly for the job's decision, and return whether the job ends with it.
 
         Of workers that fail together, the last one learns that decision.
@@ -229,7 +227,7 @@ class LateRefusal:
         checkpoints = member.checkpoints
         self.write_checkpoint()
         if checkpoints.saved_step == member.step:
-            command = checkpoints.resume_command(checkpoints.newest() or checkpoints.origin or "auto")
+            command = checkpoints.resume_command(checkpoints.newest() or checkpoints.origin or "auto", after_edit=True)
             worker_log.error(f"step {member.step} is saved{caveat}. {self._remedy}: {command}")
 
     def _save_weights(self, path: Path) -> None:

@@ -17,6 +17,7 @@ from elaswave.config import LOOP_MODEL_NAME
 from elaswave.core.checkpoints import (
     Content,
     changed_settings,
+    check_saved_options,
     find_undamaged,
     optimizer_settings,
     print_origin,
@@ -38,7 +39,7 @@ from elaswave.state import state_copies
 from elaswave.state.checkpoint import folders, kept_file, migrate
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, SEED_SETTING, Manifest, read_manifest
 from elaswave.state.rng_resharding import key_of
 
 if TYPE_CHECKING:
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 
-SEED_SETTING = "torch.manual_seed"
 COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
 
 
@@ -398,8 +398,7 @@ class StateSaver:
         member = self._member
         wanted = member.restart.checkpoint or member.config.checkpoint.resume
         if not wanted:
-            if self.informs_user:
-                member.checkpoints.warn_of_others()
+            member.checkpoints.begin_from(None)
             return None
         if wanted == folders.AUTO:
             why_other = partial(self._why_other_training, script_seed)
@@ -407,14 +406,17 @@ class StateSaver:
         else:
             find = partial(folders.resolve, wanted, member.run_folder)
         origin = find(self.damage_of) if readers is None else find_undamaged(readers, find, self.damage_of)
+        if not member.restart.checkpoint:
+            member.checkpoints.begin_from(origin)
         if wanted == folders.AUTO and self.informs_user:
-            print_origin(origin)
+            print_origin(member, origin)
         has_resumed_before = member.training_index > 0 and bool(this_worker.has_resumed)
         this_worker.note_origin(is_checkpoint=origin is not None or has_resumed_before)
         if origin is None:
             return None
         state = migrate.loop_state(self._read(origin, readers))
         manifest = read_manifest(origin)
+        check_saved_options(member, manifest, origin)
         state["next_step"] = None if is_reviewed else read_reference(origin)  # a review compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():

@@ -52,16 +52,20 @@ def train(*words: str, rate: float = 0.1, samples: int = 8, stop_at: int = 0, be
     return done
 
 
-def test_a_training_that_is_repeated_in_a_folder_goes_on_from_its_own_state(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+def test_only_the_same_training_goes_on_in_a_folder(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     folder, auto = f"--checkpoint.folder={tmp_path}", "--checkpoint.resume=auto"
-    assert train(folder) == [1, 2, 3, 4, 5, 6]
     torch.manual_seed(2)
     with pytest.raises(SystemExit):
         train(folder, rate=0.2, stop_at=3)
+    with pytest.raises(ConfigError, match="has checkpoints of another run"):
+        train(folder, rate=0.2)
+    with monkeypatch.context() as edit:
+        edit.setattr(nn, "Linear", type("Edited", (nn.Linear,), {}))
+        with pytest.raises(ConfigError, match="the model changed after"):
+            train(folder, auto, rate=0.2)
     told = capfd.readouterr().err
-    assert "has checkpoints of an earlier run, up to step 6, which this run will replace" in told
     assert f"resume={tmp_path / 'step-00000003'}" in told
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000002", "step-00000003"]
     with pytest.raises(ConfigError, match=r"groups.0.lr = 0.2, this run has 0.1; name another folder .*step-00000003"):
@@ -74,6 +78,10 @@ def test_a_training_that_is_repeated_in_a_folder_goes_on_from_its_own_state(
     torch.manual_seed(4)
     with pytest.raises(ConfigError, match=r"torch\.manual_seed = 2, this run has 4"):
         train(folder, auto, rate=0.2)
+    assert sorted(path.name for path in tmp_path.glob("step-*")) == ["step-00000004", "step-00000006"]
+    with pytest.raises(ConfigError, match=r"lr = 0.2, this run has 0.1, and loading the optimizer would undo"):
+        train(folder, f"--checkpoint.resume={tmp_path}")
+    monkeypatch.setenv("ELASWAVE_MAY_DIFFER", "optimizer")
     assert train(folder, f"--checkpoint.resume={tmp_path}") == []
     assert (
         "resumes with the checkpoint's setting: optimizer.groups.0.lr = 0.2, this run has 0.1" in capfd.readouterr().err

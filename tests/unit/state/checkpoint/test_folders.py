@@ -3,6 +3,7 @@
 import copy
 import json
 import os
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE, Manifest, check_manifest, read_manifest
 
 
-def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -> Path:
+def made(parent: Path, *steps: int, config: dict | None = None, run: str = "", script: str = "") -> Path:
     for step in steps:
         folder = folders.path_of_step(parent, step)
         folder.mkdir(parents=True)
@@ -30,6 +31,7 @@ def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -
             corpus="c",
             versions={"torch": "2"},
             run=run,
+            code={"script": script} if script else {},
         )
         folders.write_file(folder / MANIFEST_FILE, whole.to_json())
     return parent
@@ -70,39 +72,72 @@ def steps_in(parent: Path, run: str | None = None) -> list[int]:
 
 
 @pytest.mark.parametrize("before", ["", "20260101-000000-a"])
-def test_of_several_trainings_in_a_folder_the_last_one_keeps_its_checkpoints(tmp_path: Path, before: str):
-    """Also if the first is of an earlier release, whose checkpoints don't know their run."""
-    again = "20260101-000005-a"
-    made(tmp_path, 50, 60, run=before)
-    for step, kept in ((10, [60, 10]), (20, [10, 20]), (30, [20, 30])):
-        made(tmp_path, step, run=again)
-        folders.unfinished_path(tmp_path, step + 10, 1).mkdir(exist_ok=True)
+def test_a_run_prunes_the_training_that_it_continues(tmp_path: Path, before: str):
+    """Also that of an earlier release, whose checkpoints know neither their run nor their script."""
+    made(tmp_path, 10, 20, run=before)
+    for step, kept in ((30, [20, 30]), (40, [30, 40])):
+        made(tmp_path, step, run="20260101-000005-a", script="a")
         folders.prune(folders.path_of_step(tmp_path, step), keep=2)
         assert steps_in(tmp_path) == kept
-        assert folders.unfinished_path(tmp_path, step + 10, 1).exists(), "the next one is being written"
-    assert folders.resolve(str(tmp_path)).name == "step-00000030"
 
 
-def test_only_older_checkpoints_of_the_same_run_are_spared(tmp_path: Path):
-    made(tmp_path, 10, run="20260101-000000-a")
-    made(tmp_path, 20, 30, 40, run="20260102-000000-a")
+@pytest.mark.parametrize(
+    ("step", "other"),
+    [(10, {"script": "b"}), (10, {"config": {"training": {"seed": 123}}}), (90, {})],
+    ids=["another script", "another seed", "a later step"],
+)
+def test_no_other_checkpoint_is_pruned(tmp_path: Path, step: int, other: dict):
+    made(tmp_path, step, run="20260101-000000-a", **other)
+    made(tmp_path, 20, 30, run="20260102-000000-a", script="a")
+    folders.prune(folders.path_of_step(tmp_path, 30), keep=1)
+    assert steps_in(tmp_path) == [step, 30]
+
+
+@pytest.mark.parametrize(("resume", "kept"), [("auto", [30, 40]), ("", [10, 30, 40])])
+@pytest.mark.parametrize("subfolder", [folders.SUBFOLDER, folders.LAST_SUBFOLDER])
+def test_a_requeued_job_prunes_in_the_folders_of_its_earlier_starts(tmp_path: Path, subfolder, resume, kept):
+    for day in (1, 2, 3, 4):
+        run = tmp_path / f"2026010{day}-000000-a"
+        run.mkdir()
+        if origin := folders.find_resumable(from_mapping({}), run, lambda _: ""):
+            folders.take_over(origin, run)
+            assert not [*tmp_path.rglob(".step-*")], "what a kill has left"
+        made(run / subfolder, 10 * day, run=run.name, config={"checkpoint": {"resume": "auto" if origin else resume}})
+        folders.unfinished_path(run / subfolder, 10 * day + 5, "a").mkdir()
+        folders.prune(folders.path_of_step(run / subfolder, 10 * day), keep=2)
+    assert sorted(map(folders.step_of, tmp_path.glob("*/*/step-*"))) == kept
+
+
+def test_older_checkpoints_can_be_spared(tmp_path: Path):
+    made(tmp_path, 20, 30, 40)
     folders.prune(folders.path_of_step(tmp_path, 40), keep=1, stays=lambda step, newest: step <= newest // 2)
     assert steps_in(tmp_path) == [20, 40]
 
 
-@pytest.mark.parametrize(
-    ("steps_by_day", "written", "keep", "kept"),
-    [
-        pytest.param({2: (10, 20, 30)}, 20, 1, [20, 30], id="a writer that was left behind deletes no later one"),
-        pytest.param({2: (50, 60), 1: (10,)}, 10, 1, [10], id="a clock that was set back costs no new one"),
-        pytest.param({2: (50,), 1: (10, 20)}, 20, 2, [10, 20], id="other runs go first, whichever began later"),
-    ],
-)
-def test_the_checkpoint_just_written_decides_which_stay(tmp_path: Path, steps_by_day, written, keep, kept):
-    for day, steps in steps_by_day.items():
-        made(tmp_path, *steps, run=f"2026010{day}-000000-a")
-    folders.prune(folders.path_of_step(tmp_path, written), keep=keep)
-    assert steps_in(tmp_path) == kept
+def test_a_writer_that_was_left_behind_deletes_no_later_checkpoint(tmp_path: Path):
+    made(tmp_path, 10, 20, 30)
+    folders.prune(folders.path_of_step(tmp_path, 20), keep=1)
+    assert steps_in(tmp_path) == [20, 30]
+
+
+@pytest.mark.parametrize("store", ["", "memory://"])
+def test_at_the_end_nothing_unfinished_is_left(tmp_path: Path, store: str):
+    parent = made(folders.parse_path(f"{store}{tmp_path}"), 4)
+    whole = folders.path_of_step(parent, 4)
+    folders.write_file(whole / MANIFEST_FILE, replace(read_manifest(whole), attempt="b").to_json())
+    remains = ["step-00000004/data-a", "step-00000005"] if store else [".step-00000004.a", ".step-00000005.a"]
+    for name in ("step-00000004/data-b", *remains):
+        folders.write_new_file(parent / name / "part", lambda file: file.write(b"1"))
+    folders.remove_unfinished(parent)
+    assert [path.parent.name for path in parent.rglob("part")] == ["data-b"]
+
+
+def test_the_option_that_resumes_another_training_is_one_word(tmp_path: Path):
+    parent = made(tmp_path / "my $(runs)", 2)
+    with pytest.raises(ConfigError) as refused:
+        folders.find_resumable(from_mapping({"checkpoint": {"folder": str(parent)}}), None, lambda _: "other")
+    option = str(refused.value).partition("that one with ")[2]
+    assert shlex.split(option) == [f"--checkpoint.resume={parent}/step-00000002"]
 
 
 def test_a_whole_checkpoint_of_an_earlier_run_gives_way(tmp_path: Path):
