@@ -4,7 +4,7 @@ The job begins after the sanity check, where Lightning asks for the training dat
 check needs the job: for a sharded model, and on several nodes, where each worker would compute it for all ranks.
 
 `estimated_stepping_batches` in `setup` is answered before a checkpoint is read, by one more call of `train_dataloader`.
-In a run that resumes on another number of workers, it doesn't count the run's own steps, and a warning says so.
+In a run that resumes on another number of workers, it doesn't count the run's own steps, so that is refused.
 """
 
 import math
@@ -14,8 +14,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
-
-from torch.utils.data import DataLoader
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
@@ -39,10 +37,7 @@ from elaswave.state.placeholders import is_sharded
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy
 
-ASKED_EARLY = (
-    "estimated_stepping_batches was {estimated} before the checkpoint was read, but the run keeps the size of its "
-    "steps, and has {steps}. If a schedule depends on it, ask in configure_optimizers, or resume with as many workers"
-)
+ASKED_EARLY = "ask in configure_optimizers, or resume with as many workers"
 AHEAD_OF_CHECK = (
     "this run has asked for its training data before the sanity check, and not after it. If that check changes the "
     "data, the first epoch lacks the change: set num_sanity_val_steps=0"
@@ -112,7 +107,8 @@ class Fit:
         with self._hook.drawing_again():
             loop.setup_data()
         if (steps := self._trainer.estimated_stepping_batches) != estimated:
-            launched.role.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
+            reason = f"was asked before the checkpoint was read, but the run keeps its size of steps, and has {steps}"
+            raise NotElastic("trainer.estimated_stepping_batches", estimated, reason, ASKED_EARLY)
 
     def begin(self, rows: DirectRows) -> None:
         """Arrange when the workers rendezvous in `fit`: after Lightning's sanity check if possible, or else at once."""
@@ -204,13 +200,13 @@ class Fit:
         framework_loop.trackers(job).find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
         if not self._reloads:
-            epoch = self._resume(saved[0], loader.loader) if saved else None
+            epoch = self._resume(saved[0], loader) if saved else None
             self._begin_loop(loader, **_length_of_fit(trainer, loader.epoch), after=after, epoch=epoch)
             return
         # Lightning reloads before a new epoch, whose loop therefore begins only then.
         is_between_epochs = bool(after) or (bool(saved) and fit.epoch_loop.batch_progress.is_last_batch)
         if saved:
-            self._resume(saved[0], loader.loader, ends_loop=is_between_epochs)
+            self._resume(saved[0], loader, ends_loop=is_between_epochs)
         length = {"steps": 0} if is_between_epochs else {"epochs": 1}
         self._begin_loop(loader, **length, after=after, epoch=fit.epoch_progress.current.processed)
 
@@ -268,7 +264,7 @@ class Fit:
         self._progress.resume()
         update_role()
 
-    def _resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
+    def _resume(self, saved: dict[str, Any], loader: StepLoader, *, ends_loop: bool = False) -> int | None:
         """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `checkpointing.resume`.
 
         `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
@@ -279,6 +275,7 @@ class Fit:
             remedy = "resume with that number, or load only the weights"
             raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, remedy)
         self._strategy.by_ranks.monitors.load(saved)
+        loader.restore_stream_epoch(saved)
         position_of_older_checkpoint = {
             "loop": 0,
             "before": 0,
@@ -293,4 +290,4 @@ class Fit:
             convert_steps_to_batches(self._trainer)
             # That release didn't divide its losses by the accumulation.
             exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]
-        return checkpointing.resume(self._strategy.job, loader, position, exponents)
+        return checkpointing.resume(self._strategy.job, loader.loader, position, exponents)

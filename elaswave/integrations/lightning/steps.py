@@ -13,11 +13,14 @@ from elaswave.integrations.interface import checkpointing
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
+from elaswave.job import loop_of
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.steps.step import Step
 
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy
+
+STREAM_EPOCH_KEY = "stream_epoch"  # in a checkpoint
 
 
 class _EpochIterator(chain):
@@ -46,6 +49,7 @@ class StepLoader:
         self._steps: Iterator[Step] = iter(())
         self._first_step: Step | None = None
         self._progress: Progress | None = None
+        self._has_stored_epoch = False
 
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the loader that this rank has with DDP, for scripts that ask the Trainer's loader."""
@@ -64,6 +68,8 @@ class StepLoader:
         self._steps = steps
         self._progress = progress
         self._first_step = next(steps, None)
+        if self._has_stored_epoch and self._first_step is not None and not self._first_step.batches.start:
+            loop_of(self._strategy.job).data.batches.close()  # it has read ahead of the hooks that begin this epoch
 
     def __iter__(self) -> Iterator[Any]:
         return _EpochIterator(self._batches_of_epoch())
@@ -127,7 +133,20 @@ class StepLoader:
         sizes = {"workers": self._strategy.workers, "accumulate": accumulate, COUNTS_BATCHES_KEY: True}
         monitors = self._strategy.by_ranks.monitors.state()
         job_state = checkpointing.state(self._strategy.job)
-        return sizes | job_state | monitors
+        epoch = getattr(self._stream_with_epochs, "epoch", None)
+        return sizes | job_state | monitors | ({STREAM_EPOCH_KEY: epoch} if isinstance(epoch, int) else {})
+
+    @property
+    def _stream_with_epochs(self) -> Any:
+        """The script's stream, if it has a `set_epoch`; otherwise None."""
+        stream = self._of_rank.dataset if self.epoch.is_stream else None
+        return stream if hasattr(stream, "set_epoch") else None
+
+    def restore_stream_epoch(self, state: dict[str, Any]) -> None:
+        """Give the stream the epoch that it had at a checkpoint, as Lightning doesn't repeat the hook that set it."""
+        if STREAM_EPOCH_KEY in state and (stream := self._stream_with_epochs) is not None:
+            stream.set_epoch(state[STREAM_EPOCH_KEY])
+            self._has_stored_epoch = True
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Do nothing, as the strategy has read this state before."""

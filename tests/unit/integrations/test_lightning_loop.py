@@ -286,15 +286,14 @@ class AskingEarly:
         assert self.trainer.estimated_stepping_batches
 
 
-def test_a_loader_that_is_made_in_setup_resumes_with_the_world_size_of_its_run(tmp_path, monkeypatch, told):
+def test_a_loader_that_is_made_in_setup_is_refused_if_it_has_counted_another_world_size(tmp_path, monkeypatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "2")
     saving = callbacks.ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
     whole = fit(AskingEarly, callbacks=saving)
     monkeypatch.setenv("ELASWAVE_WORKERS", "1")
-    expected, resumed = (fit(*mixins, resume=tmp_path / "step=2.ckpt") for mixins in ([], [AskingEarly]))
-    assert resumed.calls == expected.calls
-    assert torch.equal(resumed.weight, whole.weight)
-    assert [line.startswith("estimated_stepping_batches was 12") and "has 6." in line for line in told] == [True]
+    assert torch.equal(fit(resume=tmp_path / "step=2.ckpt").weight, whole.weight)
+    with pytest.raises(NotElastic, match=r"estimated_stepping_batches = 12.* has 6"):
+        fit(AskingEarly, resume=tmp_path / "step=2.ckpt")
 
 
 @pytest.mark.parametrize("skipped", [3, 4])

@@ -156,14 +156,25 @@ def test_lightning_has_the_batches_and_epochs_of_its_own_strategy(stream, option
     assert weight == pytest.approx(stock_weight)
 
 
-@pytest.mark.parametrize("data", [Rows(10), SizedRows(10), SizedRows(6)], ids=["unsized", "sized", "too short"])
-def test_lightning_resumes_at_the_end_of_an_epoch_and_within_one(data, tmp_path):
+@pytest.mark.parametrize(("kind", "size", "steps"), [(Rows, 10, [3, 4]), (SizedRows, 10, [3, 4]), (SizedRows, 6, [2])])
+def test_lightning_resumes_at_the_end_of_an_epoch_and_within_one(kind, size, steps, tmp_path):
     def weight(resume=None):
         saving = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
         path = resume and tmp_path / f"step={resume}.ckpt"
-        return fit(elastic_lightning.NAME, data, resume=path, callbacks=[saving])[0]
+        return fit(elastic_lightning.NAME, kind(size), resume=path, callbacks=[saving])[0]
 
-    assert weight() == weight(1) == weight(3)
+    assert [weight()] * len(steps) == [*map(weight, steps)]
+
+
+@pytest.mark.parametrize(
+    ("step", "when"), [(4, {"every_n_train_steps": 1}), (3, {"save_on_train_epoch_end": True}), (6, {})], ids=str
+)
+def test_a_resumed_stream_has_the_epoch_that_a_hook_of_lightning_has_set(step, when, tmp_path):
+    def weight(resume=None):
+        saving = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, **when)
+        return fit(elastic_lightning.NAME, Rows(10), sets_epoch=True, resume=resume, callbacks=[saving])[0]
+
+    assert weight() == weight(tmp_path / f"step={step}.ckpt")
 
 
 def test_each_rank_of_an_unedited_lightning_script_reads_all_of_a_stream_as_with_ddp(monkeypatch):
