@@ -36,10 +36,11 @@ ALL = "*"
 
 
 class Loss(NamedTuple):
-    """A way to lose variables; `reason` has a place for their names."""
+    """A way to lose variables; `reason` has a place for their names. `is_certain`: it takes no failure."""
 
     reason: str
     remedy: str
+    is_certain: bool = False
 
 
 OF_MAIN = Loss("only the main worker changes {}: too large to pass to the next one", "Change that on all workers")
@@ -55,7 +56,8 @@ IRREVERSIBLE = Loss(
 def refuse(loss: Loss, paths: Iterable[str], may_lose: Collection[str]) -> None:
     """Raise ConfigError for those of the paths that `may_lose` doesn't allow.
 
-    An unedited script falls back. If it can't any more, it is only told, as its end would be worse than torchrun.
+    An unedited script falls back. If it can't any more, it is only told of what a failure would lose: its end would be
+    worse than torchrun.
     """
     names = [] if ALL in may_lose else [name for name in map(readable, paths) if not within([name], may_lose)]
     if not names:
@@ -64,7 +66,7 @@ def refuse(loss: Loss, paths: Iterable[str], may_lose: Collection[str]) -> None:
     remedy = f"{loss.remedy}. If the training doesn't need it, add its name to {SETTING}"
     if not this_worker.is_unedited:
         raise ConfigError(SETTING, tuple(may_lose), with_remedy(reason, remedy))
-    if this_worker.may_fall_back:
+    if this_worker.may_fall_back or loss.is_certain:
         raise NotElastic(SETTING, tuple(may_lose), reason, remedy)
     warn_once(worker_log, with_remedy(reason, remedy))
 

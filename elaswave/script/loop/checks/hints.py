@@ -18,10 +18,12 @@ LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames l
 BUFFERS_OF_FIRST = Loss(
     "the script has set broadcast_buffers=False, but after each step every rank gets rank 0's {}",
     "Leave that option out",
+    is_certain=True,
 )
 ONE_OF_SEVERAL = Loss(
     "forward() changes the buffers {} in every batch, but a step would keep only the change by its first batch",
     'Say how to combine the batches: job.keep(model, buffers={"NAME": "mean"}), or "sum" for a count, or "first"',
+    is_certain=True,
 )
 ONE_OF_ACCUMULATED = ONE_OF_SEVERAL._replace(remedy="Don't accumulate gradients")
 

@@ -116,10 +116,12 @@ def test_what_a_repeated_step_cannot_set_back_is_refused_on_every_worker():
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_an_unedited_script_falls_back_or_is_told_but_never_ended(is_late, monkeypatch, capsys):
+def test_an_unedited_script_falls_back_or_is_ended_only_for_a_certain_loss(is_late, monkeypatch, capsys):
     monkeypatch.setattr(this_worker, "is_unedited", True)
     monkeypatch.setattr(this_worker, "steps_trained", 10_000 * is_late)
     monkeypatch.setattr(this_worker, "has_resumed", False)
     with nullcontext() if is_late else pytest.raises(NotElastic):
         refuse(OF_MAIN, ["late_average"], ())
     assert ("changes late_average" in capsys.readouterr().err) is is_late
+    with pytest.raises(NotElastic):
+        refuse(OF_MAIN._replace(is_certain=True), ["late_average"], ())
