@@ -7,10 +7,9 @@ from pathlib import Path
 from elaswave.base.grouping import grouped
 from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
-from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, remote
 from elaswave.state.checkpoint.archives import check_file, check_pieces
-from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE, RESUME_SETTING
+from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE
 
 
 def report_damage(folder: Path) -> str:
@@ -24,8 +23,7 @@ def report_damage(folder: Path) -> str:
 
 def refuse_damaged(folder: Path) -> None:
     """Read all of one of elaswave's checkpoints, and raise ConfigError if it is damaged."""
-    if damage := _damage_of(folder):
-        raise ConfigError(RESUME_SETTING, str(folder), f"is damaged: {damage}; name an older checkpoint")
+    folders.undamaged(folder, _damage_of)
 
 
 def _damage_of(folder: Path) -> str:

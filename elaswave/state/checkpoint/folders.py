@@ -229,6 +229,13 @@ def unchecked(_folder: Path) -> str:
     return ""
 
 
+def undamaged(folder: Path, damage: DamageCheck) -> Path:
+    """Return a checkpoint that the user has named; raises ConfigError if it is damaged."""
+    if why := damage(folder):
+        raise ConfigError(RESUME_SETTING, str(folder), f"is damaged: {why}; name an older checkpoint")
+    return folder
+
+
 def _newest_undamaged(
     newest_first: Iterable[Path], damage: DamageCheck, is_complete: Callable[[Path], bool] = lambda _: True
 ) -> Path | None:
@@ -274,7 +281,7 @@ def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unc
     if run_folder is not None and folder == run_folder.resolve() and (earlier := runs_before(run_folder)):
         folder = earlier[0]
     if (folder / MANIFEST_FILE).is_file():
-        return folder
+        return undamaged(folder, damage)
     checkpoints = list_checkpoints(folder) or in_run_folder(folder) or _in_configured_folder(folder)
     checkpoints = checkpoints or [aside for aside in _replaced_by(folder) if (aside / MANIFEST_FILE).is_file()]
     if (chosen := _newest_undamaged(reversed(checkpoints), damage)) is not None:
@@ -416,7 +423,7 @@ def newest_by_pointer(
     if is_remote(folder):
         return None
     if is_complete(folder):
-        return folder
+        return undamaged(folder, damage)
     for parent in (folder, folder / SUBFOLDER, folder / LAST_SUBFOLDER):
         if not parent.is_dir():
             continue

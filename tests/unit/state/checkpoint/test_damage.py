@@ -85,6 +85,15 @@ def test_the_older_whole_one_is_taken_and_nothing_starts_over(write, file, harm,
             find()
 
 
+@pytest.mark.parametrize(("write", "file"), [(write, file) for write, file, harm in CASES if harm is flip_a_value])
+def test_a_damaged_one_that_is_named_is_refused(write, file, tmp_path: Path):
+    write(tmp_path, 2)
+    named = folders.path_of_step(tmp_path, 2)
+    flip_a_value(named / file)
+    with pytest.raises(ConfigError, match=f"is damaged: {file}"):
+        export.newest(named, report_damage) or folders.resolve(str(named), None, report_damage)
+
+
 def test_one_of_a_newer_release_is_not_damaged(tmp_path: Path):
     (tmp_path / MANIFEST_FILE).write_text(json.dumps({"format": FORMAT + 1}))
     assert not report_damage(tmp_path)
