@@ -11,6 +11,8 @@ The job ends, and names the variable, as soon as one of these is seen:
   its loop doesn't count, unless it is changed in place: the next main worker doesn't have it until it sets it.
 - A lasting value differs between the ranks of a framework's script, and is too large to be copied in every step.
 - A sharded model's step or a pipeline's body, which a failure repeats, changes more than 16 MB of tensors in place.
+- A buffer keeps changing without a rule while a rank has several batches in a step, or with `broadcast_buffers=False`.
+  This ends an unedited script, too, if it can't fall back.
 - A pipeline's script advances an iterator, changes a library's object that can't be copied, or keeps an object that it
   has made in its loop. Files, loggers, progress bars, trackers, times and the objects of a single step don't count.
 
