@@ -175,7 +175,9 @@ class Collectives:
         `values` are those of the present ranks, and with `is_complete` no rank is missing. `call` names the collective
         and its line.
         """
-        loop = self._world.loop or main_tasks.last_loop()
+        loop = self._world.loop
+        if loop is None and self._world.interim_membership is not None:
+            loop = main_tasks.last_loop()
         settings = elasticity_of({}, os.environ) if loop is None else loop.member.config.elasticity
         is_of_share = self.is_in_share and (is_complete or not self.has_divided_loop)
         if settings.rank_stand_ins or is_of_share or self._is_catching_up:

@@ -31,7 +31,6 @@ from elaswave.communicator.process_group import ElasticProcessGroup
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
-from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker.import_hooks import replace_everywhere
 from elaswave.launch.worker.status import this_worker
@@ -87,10 +86,9 @@ class DefaultGroup:
     `has_framework` returns whether a framework trains in the present job, and not a loop of the script's own.
     """
 
-    def __init__(self, world: World, role: Role, has_framework: Callable[[], bool]) -> None:
+    def __init__(self, world: World, has_framework: Callable[[], bool]) -> None:
         """Prepare to substitute the default process group of `torch.distributed`, and keep torch's own accessor."""
         self._world = world
-        self._role = role
         self._has_framework = has_framework
         self._stored: Any = vars(c10d._World)["default_pg"]
         self._store = NoStore()
@@ -107,7 +105,7 @@ class DefaultGroup:
         # A wrapper against tracing would add frames to those that tell who asks for a rank.
         for method in filter(inspect.isfunction, vars(RankGroup).values()):
             frames.set_code_exec_strategy(method.__code__, frames._FrameExecStrategy(*[frames._FrameAction.SKIP] * 2))
-        self._of_ranks = RankGroup(self._world, self._role, self._of_workers)
+        self._of_ranks = RankGroup(self._world, self._of_workers)
         is_initialized = c10d.is_initialized
         replacements = {id(getattr(dist, name)): self._without_pickle(getattr(dist, name)) for name in PICKLING}
         replacements[id(is_initialized)] = wraps(is_initialized)(lambda: self._is_initialized())

@@ -28,7 +28,7 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Config, ScriptState
 from elaswave.core.interim import interim_membership, leave_at_exit
-from elaswave.errors import ConfigError, NotElastic
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import accelerate_state, checkpointing
 from elaswave.integrations.interface.default_group import DefaultGroup
 from elaswave.integrations.interface.exchange import shares_folder_with_main
@@ -203,23 +203,6 @@ def _take_unused_job(job: Job, seed: int | None) -> Job:
     return job
 
 
-def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
-    """Raise `difference` if an unedited script can still fall back to plain, inelastic processes; otherwise warn.
-
-    `difference` says why the result may differ from the stock framework's. That is no reason to end a run, so a run
-    that `is_resumed` from a checkpoint only gets the warning.
-    """
-    is_early = this_worker.may_fall_back and not (is_resumed or arrival.is_spare())
-    if unedited_script and has_launcher() and is_early:
-        raise difference
-    role.tell(str(difference))
-
-
-def report_difference(difference: ConfigError) -> None:
-    """Call `fall_back_or_warn` where no adapter knows whether the run has resumed."""
-    fall_back_or_warn(difference, is_resumed=this_worker.has_earlier_work)
-
-
 def review_broadcast(broadcasts_buffers: bool | None) -> None:
     """Let the loop refuse buffers that change, if the script has set DDP's `broadcast_buffers` to False."""
     Hints.expects_own_buffers |= broadcasts_buffers is False
@@ -251,9 +234,9 @@ def _has_framework() -> bool:
 role = Role(starts_as_main)
 world = World(role)
 local_ranks = LocalRanks(world, role)
-rank_loading = RankLoading(world, report_difference)
+rank_loading = RankLoading(world)
 evaluations = ScriptEvaluations(world, role)
-default_group = DefaultGroup(world, role, has_framework=_has_framework)
+default_group = DefaultGroup(world, has_framework=_has_framework)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:

@@ -43,7 +43,6 @@ from elaswave.communicator.process_group import Tensors, completed_work
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import SLICE_ELEMENTS, in_slices, reduced, reduction_of
-from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.integrations.interface.world import World
 from elaswave.launch.launch_settings import adopt_timeout
@@ -174,17 +173,12 @@ class RankGroup(_AnyGroup):
     """
 
     def __init__(
-        self,
-        world: World,
-        role: Role,
-        workers: Callable[[], dist.ProcessGroup | None],
-        ranks: Sequence[int] | None = None,
+        self, world: World, workers: Callable[[], dist.ProcessGroup | None], ranks: Sequence[int] | None = None
     ) -> None:
         """Create a process group of the script's logical `ranks` (None for all), whichever workers run them."""
         RANK_GROUP.check()
         super().__init__(0, world.job_size)
         self._world = world
-        self._role = role
         self._workers = workers
         self._ranks = ranks
         self.subgroups = list[RankGroup]()
@@ -220,7 +214,7 @@ class RankGroup(_AnyGroup):
         has_all = ranks == [*range(self._world.size)]
         if not has_all and not self._world.subgroups.join(ranks, is_sharded=self._workers() is not None):
             return None
-        self.subgroups.append(RankGroup(self._world, self._role, self._workers, None if has_all else ranks))
+        self.subgroups.append(RankGroup(self._world, self._workers, None if has_all else ranks))
         return self.subgroups[-1]
 
     def _get_backend(self, device: torch.device) -> Any:

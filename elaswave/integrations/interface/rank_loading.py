@@ -17,14 +17,10 @@ WHILE_LOADING = (
 
 
 class RankLoading:
-    """Loads data as a given rank.
+    """Loads data as a given rank."""
 
-    `on_difference` gets an error that says why a result differs from torchrun's, and raises or logs it.
-    """
-
-    def __init__(self, world: World, on_difference: Callable[[NotElastic], None]) -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
-        self._on_difference = on_difference
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
@@ -35,9 +31,9 @@ class RankLoading:
         return self._world.as_rank(ImitatedRank(rank, self._gather_while_loading, is_loading=True))
 
     def _gather_while_loading(self, name: str, value: Any) -> list[Any]:
-        """Serve a collective during data loading: repeat this rank's value for all, and report that difference."""
+        """Let a barrier pass during data loading, and raise NotElastic for any other collective."""
         if name != "barrier":
-            self._on_difference(NotElastic("a collective", name, *WHILE_LOADING))
+            raise NotElastic("a collective", name, *WHILE_LOADING)
         return [value] * self._world.job_size
 
 

@@ -28,6 +28,7 @@ from torch.utils.data import get_worker_info
 from elaswave.base.log import Notices, log
 from elaswave.base.topology import View
 from elaswave.core.interim import InterimMembership, interim_membership
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel, rank_tasks
 from elaswave.integrations.interface.barriers import Barriers
 from elaswave.integrations.interface.collectives import Collectives
@@ -38,6 +39,7 @@ from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import is_worker
+from elaswave.launch.worker.status import this_worker
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
@@ -236,6 +238,15 @@ class World:
         self._compiled_rank = self.rank
         if (loop := self.loop) is not None:
             loop.ranks.steering.finding = loop.ranks.steering.finding or COMPILED_RANK
+
+    def require_own_ranks(self, refusal: NotElastic) -> None:
+        """Keep the job from shrinking; raise `refusal` if it has shrunk already, or if the script can fall back."""
+        loop = self.loop
+        if loop is None or self.job_size == 1 or loop.is_catching_up:
+            return
+        if (this_worker.is_unedited and this_worker.may_fall_back) or not loop.ranks.are_own:
+            raise refusal
+        loop.ranks.steering.finding = str(refusal)
 
     def forget_other_compiled_rank(self) -> None:
         """Drop all compiled code if some has another rank than the present one, as torch has no guard for that."""

@@ -19,7 +19,6 @@ from elaswave.integrations.interface.gradient_reads import watching_gradient_rea
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.runtime import digest_of_local
 from elaswave.integrations.lightning.package import ProgressBar
-from elaswave.launch.worker.status import this_worker
 
 BATCH_START = "on_train_batch_start"
 BATCH_END = "on_train_batch_end"
@@ -56,16 +55,6 @@ def is_of_lightning(definition: Any) -> bool:
     return getattr(definition, "__module__", "").partition(".")[0] in lightning_names.PACKAGES
 
 
-def _require_own_ranks(refusal: NotElastic) -> None:
-    """Keep the job from shrinking; raise `refusal` if it has shrunk already, or if the script can still fall back."""
-    loop = world.loop
-    if loop is None or world.job_size == 1 or loop.is_catching_up:
-        return
-    if (this_worker.is_unedited and this_worker.may_fall_back) or not loop.ranks.are_own:
-        raise refusal
-    loop.ranks.steering.finding = str(refusal)
-
-
 @contextmanager
 def watching_batch(batch: Any) -> Iterator[None]:
     """Report a difference if a part of the batch is replaced or written to in this context."""
@@ -73,7 +62,7 @@ def watching_batch(batch: Any) -> Iterator[None]:
     before = [*map(write_mark, leaves)]
     yield
     if before != [*map(write_mark, tree_leaves(batch))]:
-        _require_own_ranks(NotElastic("a hook", BATCH_START, *CHANGES_BATCH))
+        world.require_own_ranks(NotElastic("a hook", BATCH_START, *CHANGES_BATCH))
 
 
 @contextmanager
@@ -90,7 +79,7 @@ def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterat
     before = marks()
     yield
     if marks() != before:
-        _require_own_ranks(NotElastic("a hook", "between two accumulated batches", *CHANGES_MODULE))
+        world.require_own_ranks(NotElastic("a hook", "between two accumulated batches", *CHANGES_MODULE))
 
 
 def write_mark(value: Any) -> tuple[int, int]:

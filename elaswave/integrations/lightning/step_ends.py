@@ -5,9 +5,9 @@ There the workers have no common state to validate or save.
 A stop, a save of `ModelCheckpoint` and a validation wait for the step's end. The script's own `trainer.save_checkpoint`
 writes at once; with FSDP it writes when the step's batches are computed, and a message says so.
 
-A `val_check_interval` that is a fraction may end between two batches. An unedited script then falls back; otherwise
-that validation comes one update later. An overridden `on_train_batch_end` of `ModelCheckpoint`, `Timer` or
-`SpikeDetection` runs only for a step's last batch. Both get a warning, and so does `should_stop` between two batches.
+A `val_check_interval` that is a fraction is refused if it ends between two batches. An overridden `on_train_batch_end`
+of `ModelCheckpoint`, `Timer` or `SpikeDetection` runs only for a step's last batch. That gets a warning, and so does
+`should_stop` between two batches.
 """
 
 import math
@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any
 
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
 from elaswave.integrations.lightning.package import callbacks
@@ -26,7 +25,7 @@ from elaswave.integrations.trainer.attributes import shadowed
 DECIDING_CALLBACKS = (callbacks.Checkpoint, callbacks.Timer, callbacks.SpikeDetection)  # they save, stop or communicate
 ONCE_A_STEP = "{} may save or stop, so it runs only for the last of the accumulated batches"
 VALIDATES_LATER = (
-    "ends between two accumulated batches, where the workers can't validate; they do so one update later",
+    "ends between two accumulated batches, where the workers can't validate",
     "give a number of batches that accumulate_grad_batches divides",
 )
 
@@ -38,7 +37,7 @@ def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
         return
     if trainer.enable_validation and _validates_within_step(trainer):
         interval = f"{trainer.val_check_batch} batches"
-        launched.report_difference(NotElastic("Trainer(val_check_interval)", interval, *VALIDATES_LATER))
+        raise NotElastic("Trainer(val_check_interval)", interval, *VALIDATES_LATER)
     for owner, name in hooks_of_script(trainer, BATCH_END):
         if isinstance(owner, DECIDING_CALLBACKS):
             role.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))

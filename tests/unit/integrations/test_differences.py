@@ -1,4 +1,4 @@
-"""Habits whose result would differ from torchrun's get stock's result, or are named."""
+"""Habits whose result would differ from torchrun's get stock's result, or are refused."""
 
 import warnings
 from contextlib import nullcontext
@@ -10,21 +10,17 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
-from elaswave.integrations.interface import launched
-from elaswave.launch.worker.status import WorkerStatus
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
 
 
-@pytest.fixture
-def differences(monkeypatch):
-    named = []
+@pytest.fixture(autouse=True)
+def two_ranks(monkeypatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "2")
-    monkeypatch.setattr(launched, "fall_back_or_warn", lambda error, **_: named.append(str(error)))
     with warnings.catch_warnings(action="ignore"):
-        yield named
+        yield
 
 
 def refused(words, is_refused):
@@ -32,21 +28,21 @@ def refused(words, is_refused):
 
 
 @pytest.mark.parametrize(
-    ("ask", "is_named"),
+    ("ask", "is_refused"),
     [
         (lambda loader: 1 / len(loader), True),
         (torch.no_grad()(lambda loader: 1 / len(loader)), False),
         (lambda loader: f"{len(loader)} batches", False),
     ],
 )
-def test_an_early_length_of_an_evaluation_is_refused_before_the_first_step(ask, is_named, differences):
+def test_an_early_length_of_an_evaluation_is_refused_before_the_first_step(ask, is_refused):
     accelerator = elastic_accelerate.Accelerator(cpu=True)
     model = nn.Linear(1, 1)
     loaders = DataLoader(torch.ones(2, 1)), DataLoader(range(8))
     model, optimizer, training, evaluation = accelerator.prepare(model, torch.optim.SGD(model.parameters()), *loaders)
     assert len(training) == 1
     ask(evaluation)
-    if is_named:
+    if is_refused:
         with pytest.raises(ConfigError, match=r"at test_differences\.py:"):
             list(training)
         accelerator.end_training()
@@ -62,20 +58,22 @@ def test_an_early_length_of_an_evaluation_is_refused_before_the_first_step(ask, 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("has_context", [False, True])
-def test_accumulation_that_accelerate_would_not_do_is_named(accumulate, has_context, differences):
+def test_accumulation_that_accelerate_would_not_do_is_refused(accumulate, has_context):
     accelerator = elastic_accelerate.Accelerator(cpu=True, gradient_accumulation_steps=accumulate)
     model = nn.Linear(1, 1)
     loader = DataLoader(torch.ones(4, 1))
     model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), loader)
-    for x in loader:
-        with accelerator.accumulate(model) if has_context else nullcontext():
-            accelerator.backward(model(x).mean())
-            optimizer.step()
-    accelerator.end_training()
-    assert any("accelerator.accumulate" in text for text in differences) == (accumulate > 1 and not has_context)
+    is_refused = accumulate > 1 and not has_context
+    with refused("accelerator.accumulate", is_refused):
+        for x in loader:
+            with accelerator.accumulate(model) if has_context else nullcontext():
+                accelerator.backward(model(x).mean())
+                optimizer.step()
+    with refused("was left", is_refused):
+        accelerator.end_training()
 
 
-def test_a_state_is_loaded_after_a_loop_and_not_within(differences, tmp_path):
+def test_a_state_is_loaded_after_a_loop_and_not_within(tmp_path):
     accelerator = elastic_accelerate.Accelerator(cpu=True)
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
@@ -97,7 +95,7 @@ def test_a_state_is_loaded_after_a_loop_and_not_within(differences, tmp_path):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("change", ["weights", "data", "batch"])
-def test_a_hook_whose_change_a_smaller_job_would_miss_is_refused_there(change, accumulate, differences):
+def test_a_hook_whose_change_a_smaller_job_would_miss_is_refused_there(change, accumulate):
     class Changing(lightning.Callback):
         def on_train_batch_start(self, trainer, module, batch, index):
             if change == "batch":
@@ -112,21 +110,3 @@ def test_a_hook_whose_change_a_smaller_job_would_miss_is_refused_there(change, a
     words = "changes its batch" if change == "batch" else "changes the module's weights"
     with refused(words, accumulate > 1 or change == "batch"):
         trainer.fit(Lazy("lightning.pytorch.demos.boring_classes").BoringModel())
-
-
-@pytest.mark.parametrize(
-    ("script", "steps", "is_resumed"), [("train.py", 0, True), ("train.py", 3, False), ("", 0, False)]
-)
-def test_only_an_unedited_script_without_work_falls_back_for_that(script, steps, is_resumed, monkeypatch):
-    told = []
-    difference = ConfigError("this", "habit", "differs")
-    monkeypatch.setattr(launched, "has_launcher", lambda: True)
-    monkeypatch.setattr(launched.role, "tell", told.append)
-    monkeypatch.setattr(launched, "unedited_script", script)
-    monkeypatch.setattr(launched, "this_worker", WorkerStatus(steps_trained=steps))
-    launched.fall_back_or_warn(difference, is_resumed=is_resumed)
-    assert told == [str(difference)]
-    monkeypatch.setattr(launched, "unedited_script", "train.py")
-    monkeypatch.setattr(launched, "this_worker", WorkerStatus())
-    with pytest.raises(ConfigError):
-        launched.fall_back_or_warn(difference, is_resumed=False)

@@ -520,7 +520,7 @@ def test_lightning_takes_iterable_data_when_it_knows_how_much_an_epoch_is():
             "hyperparameter_search.*transformers' own Trainer",
         ),
         (lambda: NoStore().get("peer"), "a further backend"),
-        (lambda: RankGroup(launched.world, launched.role, lambda: None).recv_anysource(), "recv"),
+        (lambda: RankGroup(launched.world, lambda: None).recv_anysource(), "recv"),
         (lambda: Lazy("elaswave.integrations.sharding.zero_functions").Backend().scatter(), "comm.scatter"),
         (
             lambda: elastic_accelerate.Accelerator(megatron_lm_plugin=object()),

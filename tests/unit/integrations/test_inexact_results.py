@@ -17,7 +17,7 @@ def gathered(output_rows):
     collectives = SimpleNamespace(collect=lambda *_, **__: parts)
     world = SimpleNamespace(size=2, job_size=2, loop=None, imitated=None, collectives=collectives)
     outputs = [*map(torch.empty, output_rows)]
-    RankGroup(world, None, lambda: None).allgather([outputs], parts[:1])
+    RankGroup(world, lambda: None).allgather([outputs], parts[:1])
     return [output.tolist() for output in outputs]
 
 

@@ -9,7 +9,7 @@ from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.errors import NotElastic
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -141,10 +141,9 @@ def test_an_optimizer_that_calls_its_closure_again_gets_the_whole_step_again():
     assert [call[-1] for call in calls_of(module, "batch")] == [0, 1, 2, 0, 1, 2]
 
 
-def test_a_validation_between_accumulated_batches_waits_for_their_step(told):
-    module = fit(val_check_interval=0.25, max_epochs=1)
-    assert [call[2] + 1 for call in calls_of(module, "validation")] == [6, 9, 12, 16]
-    assert "'4 batches': ends between two accumulated batches" in told[0]
+def test_a_validation_between_accumulated_batches_is_refused():
+    with pytest.raises(ConfigError, match="'4 batches': ends between two accumulated batches"):
+        fit(val_check_interval=0.25, max_epochs=1)
 
 
 def test_a_stop_and_a_timed_checkpoint_wait_for_it_too(tmp_path):

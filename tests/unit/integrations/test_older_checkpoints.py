@@ -111,8 +111,9 @@ def test_accelerate_is_told_once_in_two_epochs(tmp_path, capsys):
             accelerator.load_state(tmp_path / "state")
         for _ in range(2):
             for x in loader:
-                accelerator.backward(model(x).mean())
-                optimizer.step()
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(x).mean())
+                    optimizer.step()
         accelerator.save_state(tmp_path / "state")
         accelerator.end_training()
     told = capsys.readouterr().err

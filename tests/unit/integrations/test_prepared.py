@@ -10,7 +10,7 @@ from support.lazy import Lazy
 
 from elaswave.base.clock import Deadline
 from elaswave.base.file_lock import locked
-from elaswave.errors import DeadlineExceeded
+from elaswave.errors import DeadlineExceeded, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
@@ -95,10 +95,8 @@ def test_a_data_set_holds_one_lock_however_often_it_goes_first(tmp_path: Path):
                 pass
 
 
-def test_a_collective_in_a_stream_is_named(monkeypatch: pytest.MonkeyPatch):
-    named = []
-    monkeypatch.setattr(launched, "fall_back_or_warn", lambda error, **_: named.append(str(error)))
+def test_a_collective_in_a_stream_is_refused(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(launched.world, "resumed_size", 2)
     stream = (launched.world.collectives.gather("gather", number) for number in range(1))
-    assert [*launched.rank_loading.load_as_rank(stream, 1)] == [[0, 0]]
-    assert "while a batch is loaded" in named[0]
+    with pytest.raises(NotElastic, match="while a batch is loaded"):
+        next(launched.rank_loading.load_as_rank(stream, 1))
