@@ -93,7 +93,8 @@ class PipelineCalls:
                 modules or LayerSpecs; or an object with `layers()` and `loss_sum(output, targets)`.
             dataset: a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable; see
                 docs/pipeline.md#data. For a model of transformers, samples may be dicts with `input_ids`.
-            loss: a loss of torch with any reduction, or (output, targets) -> sum of the losses, or (sum, count).
+            loss: a loss of torch, which sums or averages over the global batch by its reduction; or (output, targets)
+                -> sum of the losses, or (sum, count), of which the job trains the mean.
             collate: list of samples -> (inputs, targets), or a data collator of transformers.
 
         Raises:

@@ -40,7 +40,7 @@ def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, warn of doubtful settings, and train."""
     from elaswave.config import load_command
     from elaswave.engines.pipeline.data.sources import warn_of_newer_files
-    from elaswave.engines.pipeline.models.completion import complete, unused_tokenizer_warning
+    from elaswave.engines.pipeline.models.completion import complete
     from elaswave.launch.worker.foreign_launcher import BACKEND_OPTION, TORCHRUN_ID, refuse_separate_copies
     from elaswave.run.run_folder import current_run_folder
 
@@ -50,8 +50,6 @@ def _train(argv: Sequence[str]) -> None:
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
 
-    if os.environ.get("RANK", "0") == "0" and (warning := unused_tokenizer_warning(config)):
-        log.warning(warning)
     if current_run_folder() is None and config.checkpoint.save_last and not config.checkpoint.every_steps:
         remedy = f"add {BACKEND_OPTION} to the launcher" if TORCHRUN_ID in os.environ else "use `elaswave launch`"
         log.warning(f"the model will not be saved, as there is no run folder; {remedy}")

@@ -118,7 +118,7 @@ def _a_test_in_this_process_is_the_whole_script(request: pytest.FixtureRequest) 
     Fixtures such as `capsys` lead there, too.
     """
     with pytest.MonkeyPatch.context() as patch:
-        if generators := sys.modules.get("elaswave.script.data.generators"):
+        if generators := sys.modules.get("elaswave.state.generator_search"):
             patch.setattr(generators, "LEAVES", generators.LEAVES + OF_PYTEST)
         if objects := sys.modules.get("elaswave.script.variables.objects"):
             frames, own = objects.running_frames, {f"{request.module.__name__}:": request.module}

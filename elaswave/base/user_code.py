@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import cache, lru_cache
 from types import FrameType
 
+PRODUCT = __name__.partition(".")[0]
 _INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
 _LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, _PACKAGE + os.sep, "<frozen")
@@ -28,6 +29,11 @@ def is_user_code(file: str | None) -> bool:
         return False
     folders = (os.path.join(entry, "") for entry in sys.path)
     return not any(file.removeprefix(folder) in _installed_in(folder) for folder in folders if file.startswith(folder))
+
+
+def is_of_product(module: object) -> bool:
+    """Return whether a module's name is that of elaswave, or of one of its submodules."""
+    return type(module) is str and module.partition(".")[0] == PRODUCT
 
 
 def module_of(kind: type) -> str:

@@ -9,8 +9,7 @@ The model is converted to float32 on the host. Its layers must reproduce its log
 `job.pipeline` raises an error. Blocks that can't be separated, as Bloom's, become one layer. Checkpoints contain the
 frozen weights.
 
-A model as `from_pretrained` leaves it, in `eval()`, trains with all its dropouts, also with adapters. After `train()`,
-parts on which the script calls `eval()` stay so. Blocks keep their `compile()` and their activation checkpointing.
+Blocks keep their `compile()` and their activation checkpointing.
 
 A sample is a dict with these keys; other keys raise an error:
 
@@ -132,19 +131,12 @@ class LoadedLM(CutLM):
         frozen_to_buffers(layer, excepted=biases_of(layer))
         original = self._model.get_submodule(name)
         pairs = [(module, original.get_submodule(path)) for path, module in layer.named_modules()]
-        frame = [self._model, *map(self._model.get_submodule, (parts.trunk, *parts.blocks))]
-        return ScriptLayer(layer, name, list(originals.values()), partial(_copy_modes, pairs, frame))
+        return ScriptLayer(layer, name, list(originals.values()), partial(_copy_modes, pairs))
 
 
-def _copy_modes(pairs: Sequence[tuple[nn.Module, nn.Module]], frame: Sequence[nn.Module]) -> None:
-    """Give each copy the mode of its original; `frame` has the model, its trunk and its blocks.
-
-    If these are all in `eval()`, as after loading, everything trains. Other modules don't tell, as those that were
-    added since, such as adapters, begin in training mode.
-    """
-    is_as_loaded = not any(module.training for module in frame)
+def _copy_modes(pairs: Sequence[tuple[nn.Module, nn.Module]]) -> None:
     for copied, original in pairs:
-        copied.training = is_as_loaded or original.training
+        copied.training = original.training
 
 
 def token_collator(dataset: object, collate: Collate | None) -> Collate | None:

@@ -54,7 +54,7 @@ class Pipeline(CorrectedModel):
     def layers(self) -> list[nn.Module | LayerSpec]:
         """Return the layers in order, with dropout keyed by sample.
 
-        Modules stay modules, as each worker has made its own.
+        Modules stay modules, as each worker has made its own. All are in training mode, as with DeepSpeed.
         """
         return [
             _build_layer(number, entry) if isinstance(entry, nn.Module) else self._spec(number, entry)
@@ -140,6 +140,7 @@ def _build_layer(number: int, entry: Any) -> nn.Module:
         module = WithForward(nn.Module(), lambda _, x: entry(x))
     else:
         raise ConfigError("layers", type(entry).__name__, "list LayerSpecs, TiedLayerSpecs or functions")
+    module.train()
     if type(module) is nn.Dropout:
         return KeyedDropout.in_place_of(module, layer=number, site=0)
     use_keyed_dropouts(module, number)

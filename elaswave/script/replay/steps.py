@@ -12,6 +12,7 @@ import torch
 from torch.utils._pytree import tree_map
 
 from elaswave.base.allocation import reserve_heap, retain_freed_memory
+from elaswave.base.user_code import is_of_product
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
@@ -25,7 +26,6 @@ from elaswave.script.replay.inspection import SkippableStepFinder, SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
 from elaswave.script.replay.verification import Verification
-from elaswave.script.variables.objects import is_of_product
 from elaswave.state import rng_resharding
 from elaswave.state.placeholders import is_sharded
 

@@ -22,7 +22,7 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.base.plugins import framework_table
-from elaswave.base.user_code import is_user_code, module_of, stack_from
+from elaswave.base.user_code import PRODUCT, is_of_product, is_user_code, module_of, stack_from
 from elaswave.state import rng_resharding
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
@@ -38,7 +38,6 @@ SCRIPT_VARIABLES = Patch(
     switch="`elasticity.script_state=explicit`. With `off`, they are read but never set.",
 )
 
-PRODUCT = __name__.partition(".")[0]
 PRODUCT_PREFIX = f"{PRODUCT}."
 METRICS_BY_ID = framework_table("METRICS_BY_ID")
 LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
@@ -69,11 +68,6 @@ def class_of_script(thing: Any) -> type | None:
     Bases count because FSDP derives a class from that of a module.
     """
     return next((kind for kind in type(thing).__mro__ if is_of_script(module_of(kind))), None)
-
-
-def is_of_product(module: Any) -> bool:
-    """Return whether a module's name is that of elaswave, or of one of its submodules."""
-    return type(module) is str and (module.startswith(PRODUCT_PREFIX) or module == PRODUCT)
 
 
 def frames_above(depth: int) -> Iterator[types.FrameType]:

@@ -22,10 +22,9 @@ from typing import Any, NamedTuple
 
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import stack_from
+from elaswave.base.user_code import is_of_product, stack_from
 from elaswave.script.variables.counters import is_counter, rest_of
 from elaswave.script.variables.iterators import is_iterator_type
-from elaswave.script.variables.objects import is_of_product
 from elaswave.script.variables.operands import instruction_of, operands_of
 
 LOOP_INSPECTION = Patch(

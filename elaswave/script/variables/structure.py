@@ -23,10 +23,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from elaswave.base.user_code import module_of
+from elaswave.base.user_code import is_of_product, module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.kinds import FRAMEWORKS, INERT, OF_PROCESS, has_native_state, is_named_in
-from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_product, is_of_script
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_script
 from elaswave.script.variables.undo import is_plain
 from elaswave.script.variables.values import UNKNOWN, Value, Values, has_state
 from elaswave.state import rng_resharding, states

@@ -166,3 +166,5 @@ def register() -> None:
     sys.modules[f"torch.{NAME}"] = _module()
     torch._register_device_module(NAME, sys.modules[f"torch.{NAME}"])
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
+    autocast = vars(sys.modules[f"torch.{NAME}"])["_autocast"] = torch.library.Library("_", "IMPL")
+    autocast.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")  # it casts nothing

@@ -3,16 +3,19 @@
 Weights are cast to `training.precision`, also frozen ones that have become buffers. Other buffers keep float32 wherever
 the layer allows it: in bfloat16, a rotary frequency would be off by radians at position 4,096. A table that is added to
 the activations, however, would make them float32, and the next product fail. Nothing tells these apart but a trial.
+A layer that needs a rounded buffer, and whose result depends on that rounding, is refused.
 """
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 
 import torch
 from torch import nn
 
 from elaswave.base.grouping import grouped
-from elaswave.base.log import warn_once, worker_log
 from elaswave.engines.pipeline.models.transformer import FROZEN
+from elaswave.errors import ConfigError
+
+AMPLIFICATION_MAX = 8  # how many times a buffer's rounding error a layer's output may be off
 
 
 def cast_weights(layer: nn.Module, dtype: torch.dtype) -> nn.Module:
@@ -25,10 +28,10 @@ def has_wider_buffers(layer: nn.Module, dtype: torch.dtype) -> bool:
     return any(table.dtype is not dtype for _, table in _tables_of(layer))
 
 
-def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Callable[[], list[torch.dtype]]) -> None:
+def cast_where_needed(layer: nn.Module, dtype: torch.dtype, outputs: Callable[[], Sequence[torch.Tensor]]) -> None:
     """Cast those float32 buffers to `dtype` with which the layer would fail, or return other dtypes.
 
-    `output_dtypes` calls the layer. Buffers of one name are tried together.
+    `outputs` calls the layer. Buffers of one name are tried together.
     """
     by_name = grouped([(name, (table, table.data, table.to(dtype))) for name, table in _tables_of(layer)])
 
@@ -40,7 +43,7 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Calla
     def dtypes_with(names: Container[str]) -> list[torch.dtype] | None:
         keep_wide(names)
         try:
-            return output_dtypes()
+            return [tensor.dtype for tensor in outputs()]
         except torch.OutOfMemoryError:  # it must not decide the bits
             raise
         except (RuntimeError, ValueError, TypeError, AssertionError):
@@ -57,9 +60,23 @@ def cast_where_needed(layer: nn.Module, dtype: torch.dtype, output_dtypes: Calla
     keep_wide(kept)
     for name, tables in by_name.items():
         if name not in kept and not all(torch.equal(wide, narrow) for _, wide, narrow in tables):
-            why = "as its layer would fail or return float32 otherwise"
-            advice = "To keep float32, cast what the layer computes from it, as with .to(x.dtype)"
-            warn_once(worker_log, f"the buffer {name} is rounded to {dtype}, {why}. {advice}")
+            _check_rounding(name, [table for table, _, _ in tables], outputs)
+
+
+def _check_rounding(name: str, tables: Sequence[torch.Tensor], outputs: Callable[[], Sequence[torch.Tensor]]) -> None:
+    """Raise ConfigError if the last bit of some rounded buffers changes much of what their layer computes."""
+    error = torch.finfo(tables[0].dtype).eps
+    rounded = [table.data for table in tables]
+    expected = [tensor.clone() for tensor in outputs()]
+    for table in tables:
+        table.data = table.data * (1 + error)
+    moved = outputs()
+    for table, values in zip(tables, rounded, strict=True):
+        table.data = values
+    pairs = [(x.float(), y.float()) for x, y in zip(expected, moved, strict=True) if x.is_floating_point()]
+    if any((x - y).norm() > AMPLIFICATION_MAX * error * x.norm() for x, y in pairs):
+        why = f"its layer needs it in {tables[0].dtype}, whose rounding changes the result"
+        raise ConfigError("model", f"buffer {name}", f"{why}; cast what the layer computes from it: .to(x.dtype)")
 
 
 def _tables_of(layer: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

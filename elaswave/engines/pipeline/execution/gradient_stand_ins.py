@@ -2,25 +2,25 @@
 
 The gradient is then spread over the workers' sums, so no parameter can show it. With `None` in its place,
 `clip_grad_norm_` and the like would do nothing without a word. So each parameter has a stand-in without memory.
-Changing it raises an error. Reading it gives zeros and a warning, so that a script that only logs gradients trains on.
+Changing it or reading its values raises an error.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Self
 
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_map_only
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.errors import ConfigError
 
 ZEROING = (torch.ops.aten.zero_, torch.ops.aten._foreach_zero_)
-SCALING = (torch.ops.aten.mul_, torch.ops.aten._foreach_mul_)
-CHANGED = (
-    "the script changes gradients, as clip_grad_norm_ does, but they are only summed in the optimizer's step; to clip "
-    "them, set training.clip_norm; for other changes, use the parameter's register_hook"
+USED = (
+    "the script reads or changes gradients, as clip_grad_norm_ does, but they are only summed in the optimizer's step; "
+    "to clip them, set training.clip_norm instead; each step_committed event has their norm; for other uses, there is "
+    "the parameter's register_hook"
 )
 OTHER_OPTIMIZER = (
     "stepping it has no effect on a pipeline; give job.shard one optimizer, with a parameter group for each set of "
@@ -29,29 +29,22 @@ OTHER_OPTIMIZER = (
 
 
 class StandIn(torch.Tensor):
-    """A tensor without memory, whose operations go to its `owner`."""
+    """A tensor without memory, which can only be viewed and zeroed."""
 
-    owner: "GradientStandIns"
-
-    def __new__(cls, like: torch.Tensor, owner: "GradientStandIns") -> Self:
-        stand_in: Any = torch.Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=like.device)
-        stand_in.owner = owner
-        return stand_in
+    def __new__(cls, like: torch.Tensor) -> Self:
+        return torch.Tensor._make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=like.device)
 
     def __repr__(self, *, tensor_contents: object = None) -> str:
         return f"StandIn(shape={tuple(self.shape)})"
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        owner = next(leaf.owner for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, cls))
-        if func._schema.is_mutable and any(isinstance(leaf, cls) for leaf in tree_leaves(args[0])):
-            owner.note_change(func.overloadpacket)
+        if func.overloadpacket in ZEROING:
             return args[0] if func._schema.returns else None
+        if not func.is_view:
+            raise ConfigError("model", "grad", USED)
         args, kwargs = tree_map_only(cls, _zeros_like, (args, kwargs or {}))
-        if func.is_view:  # a change may follow, as in `grad.data.clamp_()`
-            return tree_map_only(torch.Tensor, lambda view: cls(view, owner), func(*args, **kwargs))
-        owner.warn()
-        return func(*args, **kwargs)
+        return tree_map_only(torch.Tensor, cls, func(*args, **kwargs))
 
 
 def _zeros_like(stand_in: torch.Tensor) -> torch.Tensor:
@@ -61,11 +54,7 @@ def _zeros_like(stand_in: torch.Tensor) -> torch.Tensor:
 class GradientStandIns:
     """Puts stand-ins into the `.grad` of the parameters that a script sees, and takes them out again."""
 
-    def __init__(self, clip_norm: Callable[[], float], tell: Callable[[str], None]) -> None:
-        """Begin without stand-ins. `clip_norm` returns the norm at which the job clips, and `tell` prints a warning."""
-        self._clip_norm = clip_norm
-        self._tell = tell
-        self._has_warned = False
+    def __init__(self) -> None:
         self._by_kind: dict[tuple[object, ...], StandIn] = {}  # reused in every step
         self._shown: dict[nn.Parameter, StandIn] = {}
         self._hook: RemovableHandle | None = None
@@ -79,7 +68,7 @@ class GradientStandIns:
             if parameter.requires_grad and parameter not in self._shown:
                 kind = parameter.shape, parameter.dtype, parameter.device
                 if kind not in self._by_kind:
-                    self._by_kind[kind] = StandIn(parameter, self)
+                    self._by_kind[kind] = StandIn(parameter)
                 parameter.grad = self._shown[parameter] = self._by_kind[kind]
         if self._shown and self._hook is None:
             self._hook = register_optimizer_step_pre_hook(self._before_any_step)
@@ -96,25 +85,8 @@ class GradientStandIns:
     def check_and_withdraw(self) -> None:
         """Take the stand-ins out; raise ConfigError if the script has put a gradient in the place of one."""
         if any(parameter.grad is not None and not isinstance(parameter.grad, StandIn) for parameter in self._shown):
-            raise ConfigError("model", "grad", CHANGED)
+            raise ConfigError("model", "grad", USED)
         self.withdraw()
-
-    def note_change(self, operation: object) -> None:
-        """Raise ConfigError for an operation that changes a gradient, unless the job does the same in its place."""
-        if operation in SCALING and self._clip_norm():
-            self.warn()
-        elif operation not in ZEROING:
-            raise ConfigError("model", "grad", CHANGED)
-
-    def warn(self) -> None:
-        """Tell once that the script has used a stand-in."""
-        if not self._has_warned:
-            self._has_warned = True
-            self._tell(
-                "the script reads zeros in .grad, and clip_grad_norm_ has no effect, as gradients are only summed in "
-                f"the optimizer's step; the job clips by training.clip_norm = {self._clip_norm():g}, and each "
-                "step_committed event has the norm"
-            )
 
     def _before_any_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Hide the stand-ins from an optimizer that the script steps itself, so that it leaves the weights alone.

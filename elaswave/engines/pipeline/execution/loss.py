@@ -1,5 +1,7 @@
 """Sum a loss and count its targets, so that a step can divide by all of its targets, on whichever workers they are.
 
+A loss of torch that the script gives with `reduction="sum"` is not divided.
+
 A step without counted targets has loss and gradient 0, but momentum and weight decay still apply. The part of the loss
 that `forward_backward` returns is exact only if all samples have equally many targets.
 
@@ -9,7 +11,8 @@ NaN gradient with exact numerics, it names the parameter and the samples.
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -28,8 +31,8 @@ IGNORED = -100  # integer targets of this value do not count, unless a loss of t
 LEGACY = ("size_average", "reduce")  # deprecated arguments of torch's losses that override `reduction`
 BY_CLASS = ("cross_entropy", "nll_loss")
 """Losses whose mean divides by the class weights of all targets that are not ignored."""
-BY_ROW = ("multi_margin_loss", "multilabel_margin_loss", "multilabel_soft_margin_loss")
-"""Losses with one value for each row of classes."""
+BY_ROW = ("multilabel_margin_loss", "multilabel_soft_margin_loss")
+"""Losses with one value for each row of targets."""
 MODULES: Mapping[type[nn.Module], str] = {
     nn.BCELoss: "binary_cross_entropy",
     nn.BCEWithLogitsLoss: "binary_cross_entropy_with_logits",
@@ -79,7 +82,7 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
     name, settings = _torch_loss_of(loss)
     if name not in TORCH_LOSSES:
         if name and settings.get("reduction", "mean") != "sum":
-            why = "its mean is not one over targets; use reduction='sum', or return (sum, count)"
+            why = "its mean is not one over targets; give a function that returns (sum, count)"
             raise ConfigError("loss", name, why)
         return partial(_sum_and_count_custom, loss, device), False
     on_device = _on_device(loss, device)
@@ -87,9 +90,21 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
     count = partial(_count_targets, name, settings)
 
     def sum_and_count(output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
-        return summed(output, copy_to_device(targets, device)), count(output, targets)
+        wide = _widened(output)  # as under autocast, which refuses some of these losses on GPUs
+        return summed(wide, copy_to_device(targets, device)), count(output, targets)
 
     return sum_and_count, True
+
+
+def is_summed(loss: Callable[..., Any] | None) -> bool:
+    """Return whether a loss is one of torch's, or derived from one, and is set to sum."""
+    if isinstance(loss, nn.modules.loss._Loss):
+        return loss.reduction == "sum"
+    return _torch_loss_of(loss)[1].get("reduction") == "sum"
+
+
+def _widened(x: torch.Tensor) -> torch.Tensor:
+    return x.float() if x.dtype is torch.bfloat16 else x
 
 
 def was_miscounted(loss: Callable[..., Any]) -> bool:
@@ -122,8 +137,10 @@ def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
     name = getattr(function, "__name__", "")
     if getattr(functional, name, None) is not function:
         return "", {}
-    legacy = any(settings.get(key) is not None for key in LEGACY)
-    return name, {**settings, "reduction": "legacy"} if legacy else settings
+    if all(settings.get(key) is None for key in LEGACY):
+        return name, settings
+    sums = settings.get("size_average") is False and settings.get("reduce") is not False
+    return name, {**settings, "reduction": "sum" if sums else "legacy"}
 
 
 def _summed(loss: Any, settings: Mapping[str, Any]) -> Callable[[Any, Any], torch.Tensor]:
@@ -142,6 +159,8 @@ def _count_targets(name: str, settings: Mapping[str, Any], output: torch.Tensor,
     weight = settings.get("weight")
     if settings.get("reduction") == "batchmean":
         size = len(output)
+    elif name == "multi_margin_loss":
+        size = targets.numel()
     elif name in BY_ROW:
         size = output.numel() // output.shape[-1]
     elif name not in BY_CLASS:
@@ -201,9 +220,10 @@ def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
     """
 
     def loss_of_copies(copies: int) -> float:
-        rows = [0] * copies
-        repeated_output, repeated_targets = tree_map_only(torch.Tensor, lambda x: x.detach()[rows], (output, targets))
-        result = loss(repeated_output, repeated_targets)
+        def repeated(x: torch.Tensor) -> torch.Tensor:
+            return _widened(x.detach()[[0] * copies] if x.dim() else x.detach())
+
+        result = loss(*tree_map_only(torch.Tensor, repeated, (output, targets)))
         return float(result[0] if isinstance(result, tuple) else result)
 
     with torch.no_grad():
@@ -283,42 +303,77 @@ class Loss:
         load_batch: ids of samples -> their inputs and targets, to explain a loss that is not finite.
     """
 
-    def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
-        """Wrap a loss function, so that each micro-batch's sum is normalized by the targets of the whole step."""
+    def __init__(
+        self, loss_sum: LossSum, targets_per_step: int, *, is_sum: bool = False, dtype: torch.dtype = torch.float32
+    ) -> None:
+        """Wrap a loss function, so that each micro-batch's sum is normalized by the targets of the whole step.
+
+        With `is_sum`, nothing is divided: the whole step counts as one target. `dtype` is that of the layers.
+        """
         self._loss_sum = loss_sum
-        self.targets_per_step = targets_per_step
-        self.sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
+        self.is_sum = is_sum
+        self._dtype = dtype
+        self.targets_per_step = 1 if is_sum else targets_per_step
+        self._sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
+        self._needs_autocast = dtype is not torch.float32 and not is_of_torch
         self._mean_checks_left = 0 if is_of_torch or isinstance(loss_sum, MicroBatchMean) else MEAN_CHECKS_MAX
         self._device = CPU
         self.samples_per_step = 1
         self.micro_batches_per_step = 1
         self.has_single_samples = False
         self.count = TargetCount(0, 0.0)
-        self._divisor = float(targets_per_step)
+        self._divisor = float(self.targets_per_step)
         self.load_batch: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
         self._output: Any = None
 
     def set_device(self, device: torch.device) -> None:
         """Set the device of outputs; targets are on the host."""
         self._device = device
-        self.sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
+        self._sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
 
-    def part(self, output: Any, targets: Any) -> torch.Tensor:
-        """Return a micro-batch's part of the step's mean loss: its sum divided by the nominal number of targets.
+    def _autocast(self) -> AbstractContextManager[object]:
+        if self._needs_autocast and torch.amp.is_autocast_available(self._device.type):  # not on the meta device
+            return torch.autocast(self._device.type, self._dtype)
+        return nullcontext()
 
-        With `has_single_samples`, the divisor is the sample's own count times `samples_per_step`.
+    def sum_and_count(self, output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
+        with self._autocast():
+            total, count = self._sum_and_count(output, targets)
+        return _widened(total), count
+
+    def step_weight(self, all_targets: Iterable[Any]) -> float:
+        """Return the divisor of a step's loss, as far as the targets of its micro-batches tell it."""
+        if self.is_sum or isinstance(self._loss_sum, MicroBatchMean):
+            return self.targets_per_step
+        name, settings = _torch_loss_of(self._loss_sum)
+        if name in TORCH_LOSSES:
+            return math.fsum(_count_targets(name, settings, targets, targets).weight for targets in all_targets)
+        return sum(count_elements(targets, IGNORED) for targets in all_targets)
+
+    def part(self, output: Any, targets: Any, step_weight: float = 0.0) -> torch.Tensor:
+        """Return a micro-batch's part of the step's loss: its sum divided by the nominal number of targets.
+
+        A `step_weight` is the divisor instead, so that the vote has nothing left to correct. With `has_single_samples`,
+        the divisor is the sample's own count times `samples_per_step`.
         """
+        share = self.targets_per_step / self.micro_batches_per_step
         if isinstance(self._loss_sum, MicroBatchMean):  # each micro-batch has the same weight, whatever its targets
-            weight = self.targets_per_step / self.micro_batches_per_step
-            total = self._loss_sum.mean(output, copy_to_device(targets, self._device)) * weight
-            self.count = TargetCount(count_elements(targets, IGNORED), weight)
+            with self._autocast():
+                total = _widened(self._loss_sum.mean(output, copy_to_device(targets, self._device))) * share
+            self.count = TargetCount(count_elements(targets, IGNORED), share)
         else:
             total, self.count = self.sum_and_count(output, targets)
         if self._mean_checks_left:  # afterwards, as a loss may use up what the layers have left in a list
             self._check_not_mean(output, targets)
         self._output = output
-        is_divided_by_own_count = self.has_single_samples and self.count.weight > 0
-        self._divisor = self.count.weight * self.samples_per_step if is_divided_by_own_count else self.targets_per_step
+        self._divisor = self.targets_per_step
+        if self.has_single_samples and self.count.weight > 0:
+            self._divisor = (1 if self.is_sum else self.count.weight) * self.samples_per_step
+        elif step_weight:
+            self.count = self.count._replace(weight=self.count.weight * self.targets_per_step / step_weight)
+            total = total * (self.targets_per_step / step_weight)
+        if self.is_sum:
+            self.count = self.count._replace(weight=share)
         return total / self._divisor
 
     def to_nominal(self, part: Number) -> Number:
@@ -338,5 +393,5 @@ class Loss:
         averages = is_mean(self._loss_sum, fetch(output), targets)
         self._mean_checks_left = self._mean_checks_left - 1 if averages is None else 0
         if averages:
-            why = "averages over the samples, but the job divides; return the sum (reduction='sum'), or (sum, count)"
+            why = "averages over the samples, but the job divides; return the sum and the count, as (sum, count)"
             raise ConfigError("loss", name_of(self._loss_sum), why)

@@ -2,12 +2,13 @@
 
 These things work as in torch:
 
-- `register_hook` on a parameter sees the gradient of one micro-batch, in the dtype of `training.precision`.
+- `register_hook` on a parameter sees one micro-batch's part of the step's gradient, as with gradient accumulation, in
+  the dtype of `training.precision`.
 - Forward and backward hooks of modules are also called when a micro-batch is recomputed.
 - With `weight_norm`, `prune` and `parametrizations.orthogonal`, the underlying parameters are trained.
-- Dropout, and other draws from torch's generator, depend on seed, step, micro-batch and layer, not on the worker.
+- Dropout and other random draws depend on seed, step, micro-batch and layer, not on the worker; see `seeding`.
 - A parameter with `requires_grad_(False)` before `job.pipeline` keeps its value.
-- A module in `eval()` stays so, unless the whole model is in it; see `modes`.
+- A module in `eval()` stays so; see `modes`.
 - A module on which `compile()` was called runs compiled.
 - The gradient of `nn.Embedding(sparse=True)` is made dense.
 - With `nn.Embedding(max_norm=...)`, the rows that a step looks up are renormalised before its update. An evaluation
@@ -22,7 +23,7 @@ These things are refused:
 - `spectral_norm`, which updates an estimate in each forward pass.
 - `max_norm` on a weight that another layer uses differently, whose worker would not see the renormalised rows.
 - `register_post_accumulate_grad_hook`, as no worker has the accumulated gradient.
-- A hook on a weight that LayerSpecs share, as it would see only one use.
+- A hook on a weight that LayerSpecs share, or one that clamps a weight that modules share, as it sees only one use.
 - Parameters that are not float32, as weights are updated in float32.
 - A tensor that `__init__` computes from parameters, as it would never be recomputed.
 
@@ -30,66 +31,15 @@ Most of this is checked before the training, and `trial_pass` checks more in the
 during it: small ones in every micro-batch, and those above 4 KiB less and less often.
 """
 
-import hashlib
 from collections.abc import Callable, Container, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import nn
 from torch.autograd.graph import GradientEdge, _engine_run_backward
 from torch.nn import functional
-
-from elaswave.errors import ConfigError
-from elaswave.state import rng_resharding
-
-T = TypeVar("T")
-StepAndSamples = tuple[int, Sequence[int]]  # of a micro-batch
-
-
-class SeededLayers:
-    """Seeds the given generators for step, samples and layer, before each layer that was found to draw."""
-
-    def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
-        self._seed = seed
-        self._generators = generators
-        self._layers_without_rng: set[int] = set()  # layers that have used no random numbers, and so need no seeding
-
-    def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
-        """Call a layer with seeded generators, unless an earlier call has shown that it draws no random numbers."""
-        if number in self._layers_without_rng:
-            return layer(*inputs)
-        key = hashlib.blake2b(repr((self._seed, number, *position)).encode(), digest_size=8).digest()
-        with rng_resharding.restoring(self._generators):
-            for generator in self._generators:
-                rng_resharding.seed(generator, int.from_bytes(key))
-            seeded = rng_resharding.SavedStates(self._generators)
-            output = layer(*inputs)
-            if not seeded.changed():
-                self._layers_without_rng.add(number)
-        return output
-
-    def compute_seeded(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
-        """Call `compute`, which runs the layers `numbers`; repeat it with seeding if one drew unseeded numbers.
-
-        That happens when a layer has not drawn before, such as a dropout just turned on. `inputs` must be unchanged for
-        the repetition.
-        """
-        saved = rng_resharding.SavedStates(self._generators)
-        versions = [tensor._version for tensor in inputs]
-        output = compute()
-        if not saved.changed():
-            return output
-        saved.restore()
-        if versions != [tensor._version for tensor in inputs]:
-            why = "start to draw random numbers late, and change their input; leave out inplace=True"
-            raise ConfigError("model", f"layers {numbers[0]}-{numbers[-1]}", why)
-        self._layers_without_rng.difference_update(numbers)
-        output = compute()
-        if saved.changed():
-            raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")
-        return output
 
 
 @contextmanager

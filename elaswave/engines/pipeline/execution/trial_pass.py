@@ -1,14 +1,15 @@
-"""A trial pass through a worker's layers in a job's first step, which finds losses that bypass the layers' outputs.
+"""A trial pass through a worker's layers in a job's first step, which finds what bypasses the layers' outputs.
 
 A stage gets only what the layer before it returns, and every layer computes on a copy of the script's module. So an
 auxiliary loss in a list, a hook or an attribute would be lost in silence. The pass shows such losses in its graph:
 
 - A node uses a tensor of an earlier layer that didn't cross the boundaries between them.
-- A tensor outlives the pass, although no output depends on it. If one does, it may only be logged: a warning.
+- A tensor outlives the pass, although no output depends on it, or a cut may part it from the loss.
 - An autograd function returns a gradient for zeros. The job scales gradients by the step's number of targets, which
   it knows only afterwards, so that gradient would get a wrong weight.
 
-Values without a gradient leave no trace in the graph.
+Values without a gradient leave no trace in the graph. So the pass is repeated, and must give the same outputs and
+leave the same attributes. A cache or a value for a log does; a counter or a running mean doesn't.
 """
 
 import gc
@@ -25,28 +26,60 @@ from torch.nn.modules._functions import BackwardHookFunction
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.heap import live_instances
-from elaswave.base.log import warn_once, worker_log
 from elaswave.engines.pipeline.execution import modules
-from elaswave.engines.pipeline.execution.boundary import Between, Boundary
+from elaswave.engines.pipeline.execution.attributes import SavedAttributes, agree
+from elaswave.engines.pipeline.execution.boundary import Activations, Between, Boundary
 from elaswave.engines.pipeline.execution.module_copies import derived_tensors
 from elaswave.errors import ConfigError
 
 Node = Any  # of autograd's graph
 Gradients = Sequence[torch.Tensor | None]
 REMEDY = "return it beside the layer's output, pass it on, and add it in the loss; see docs/pipeline.md"
+KEEP_NOTHING = "keep nothing from one micro-batch to the next, or use a loop of your own"
+OTHER_SCALE = 1.5
+Outputs = list[list[torch.Tensor]]  # of each layer
 PLAIN_FUNCTIONS = (Boundary, modules.SplitLinear, BackwardHookFunction)
 
 
 class TrialLayer(NamedTuple):
-    """A layer of the pass. The `call` of the model's last layer also computes the loss."""
+    """A layer of the pass. The `call` of the model's last layer also computes the loss.
+
+    `shared` has the paths of its attributes that other layers hold, too.
+    """
 
     name: str
     module: nn.Module
     call: Callable[[Between], Between]
+    shared: Sequence[str]
+
+
+def outputs_of(layers: Sequence[TrialLayer], x: Between) -> Outputs:
+    """Compute consecutive layers on a copy of `x`, and return copies of what each of them gives."""
+    outputs = []
+    x = x.copy()
+    for layer in layers:
+        x = layer.call(x)
+        outputs.append(_copies(x))
+    return outputs
+
+
+def _copies(x: Between) -> list[torch.Tensor]:
+    return [tensor.detach().clone() for tensor in x.tensors]
+
+
+def first_difference(layers: Sequence[TrialLayer], outputs: Outputs, others: Outputs) -> str:
+    """Return the name of the first layer whose outputs differ between two passes; empty if there is none."""
+    return next((layer.name for layer, *both in zip(layers, outputs, others, strict=True) if not agree(*both)), "")
+
+
+def _call_with_other_values(call: Callable[[Between], Between], x: Between) -> Between:
+    if isinstance(x, Activations):
+        x = x._replace(tensors=[part * OTHER_SCALE if part.is_floating_point() else part for part in x.tensors])
+    return call(x)
 
 
 class TrialPass:
-    """One forward pass through consecutive layers, and a backward pass of zeros if they have autograd functions."""
+    """Forward passes through consecutive layers, and a backward pass of zeros if they have autograd functions."""
 
     def __init__(self, layers: Sequence[TrialLayer], *, may_be_cut: bool, ends_in_loss: bool) -> None:
         self._layers = layers
@@ -56,16 +89,54 @@ class TrialPass:
         self._bounds: list[int] = []
         self._used = set[int]()  # numbers of the nodes on which the outputs depend
         self._in_backward = layers[-1].name
+        self._outputs: Outputs = []
 
-    def run(self, x: Between, leaves: Sequence[torch.Tensor]) -> None:
-        """Compute the layers on a copy of `x`, whose graph begins at `leaves`; raise ConfigError for lost losses."""
+    def run(self, enter: Callable[[], tuple[Between, Sequence[torch.Tensor]]]) -> None:
+        """Compute the layers; raise ConfigError for lost losses and for state that a layer keeps.
+
+        `enter` returns their input, and the leaves of its graph.
+        """
+        fresh = [SavedAttributes(layer.module) for layer in self._layers]
+        x, leaves = enter()
         self._check_graph(self._forward(x.copy()), leaves)
         self._check_kept_tensors()
+        self._check_repetition(fresh, lambda: enter()[0])
+
+    def _check_repetition(self, fresh: Sequence[SavedAttributes], new_input: Callable[[], Between]) -> None:
+        """Refuse a layer that gives other outputs, or leaves other attributes, when it is called again.
+
+        A layer that sets attributes starts afresh with other values first, as it might on another worker.
+        """
+        after_first = [SavedAttributes(layer.module) for layer in self._layers]
+        detour = [*self._layers]
+        for position, (before, after) in enumerate(zip(fresh, after_first, strict=True)):
+            layer = detour[position]
+            changed = before.differing(after)
+            if written := [path for path in layer.shared if any(part.startswith(f"{path}.") for part in changed)]:
+                why = f"writes into its attribute {written[0]}, which other layers share, but no cut carries"
+                _refuse(layer.name, f"{why}; return the value beside the layer's output")
+            if changed:
+                before.restore()
+                detour[position] = layer._replace(call=partial(_call_with_other_values, layer.call))
+        if detour != self._layers:
+            outputs_of(detour, new_input())
+        outputs = outputs_of(self._layers, new_input())
+        for layer, expected in zip(self._layers, after_first, strict=True):
+            if paths := expected.differing(SavedAttributes(layer.module)):
+                _refuse(layer.name, f"changes its attribute {paths[0]} in forward; {KEEP_NOTHING}")
+        if not (name := first_difference(self._layers, self._outputs, outputs)):
+            return
+        third = outputs_of(self._layers, new_input())  # a single wrong result is left to the job's rechecks
+        if all(first_difference(self._layers, earlier, third) for earlier in (self._outputs, outputs)):
+            has_loss = self._ends_in_loss and name == self._layers[-1].name
+            why = "gives other values for the same input, as with a counter, or a random generator that it doesn't hold"
+            _refuse(name + " or the loss" * has_loss, f"{why}; {KEEP_NOTHING}")
 
     def _forward(self, x: Between) -> list[torch.Tensor]:
         for layer in self._layers:
             self._bounds.append(torch.autograd._get_sequence_nr())
             x = layer.call(x)
+            self._outputs.append(_copies(x))
         self._bounds.append(torch.autograd._get_sequence_nr())
         return [tensor for tensor in x.tensors if tensor.requires_grad]
 
@@ -134,7 +205,7 @@ class TrialPass:
         _refuse(self._in_backward, f"{why}; use torch.utils.checkpoint with use_reentrant=False")
 
     def _check_kept_tensors(self) -> None:
-        """Refuse, or warn of, tensors with a graph that have outlived the pass."""
+        """Refuse tensors with a graph that have outlived the pass."""
         if not self._kept_nodes():
             return
         gc.collect()  # they may be garbage in a cycle
@@ -145,7 +216,7 @@ class TrialPass:
         if kept and self._may_be_cut and not (self._ends_in_loss and kept[0][0] == len(self._layers) - 1):
             text = "keeps an activation with its gradient in a list, a hook or an attribute, which no other stage sees"
             advice = "If a later layer or the loss needs it, return it beside the output; otherwise detach() it"
-            warn_once(worker_log, f"layer {self._layers[kept[-1][0]].name} {text}. {advice}")
+            _refuse(self._layers[kept[-1][0]].name, f"{text}. {advice}")
 
     def _kept_nodes(self) -> list[Node]:
         """Return the nodes of this pass whose tensors are still alive where a later layer or the loss may miss them."""

@@ -50,16 +50,6 @@ def _with_model_files(config: Config, run_folder: Path | None) -> Config:
     return config.model_copy(update={"model": model, "data": data})
 
 
-def unused_tokenizer_warning(config: Config) -> str:
-    """Return a warning if a completed config feeds bytes to a model that has a tokenizer."""
-    model = config.model
-    if model.name != "transformers" or not _reads_bytes(config) or not hub.tokenizer_of(model).is_file():
-        return ""
-    return (
-        f"texts are read as bytes, although the model has a tokenizer; to use it, set data.tokenizer = {model.path!r}"
-    )
-
-
 def _reads_bytes(config: Config) -> bool:
     """Return whether the config trains on texts without a tokenizer, so that their bytes are the tokens."""
     data = config.data
@@ -70,12 +60,14 @@ def _reads_bytes(config: Config) -> bool:
 def _takes_own_tokenizer(model: Model, given_vocabulary: int) -> bool:
     """Return whether texts are to be read with the model's own tokenizer.
 
-    Raises ConfigError if the model needs a tokenizer, and has none.
+    Raises ConfigError if the model needs a tokenizer and has none, or would leave its tokenizer unused.
     """
     has_tokenizer = hub.tokenizer_of(model).is_file()
-    # A config that names a local model's vocabulary itself asks for bytes, and its checkpoints were trained on them.
     if given_vocabulary == model.vocabulary:
-        return has_tokenizer and hub.is_on_hub(model)
+        if has_tokenizer and not hub.is_on_hub(model):  # the training that it resumes may have read bytes
+            remedy = f"set data.tokenizer = {model.path!r} to use it, or data.encoding = {BINARY!r} to read bytes"
+            raise ConfigError("model.path", model.path, f"has a tokenizer, but its vocabulary asks for bytes; {remedy}")
+        return has_tokenizer
     if not has_tokenizer:
         remedy = f"name one in data.tokenizer, or set model.vocabulary = {model.vocabulary} for bytes or token ids"
         raise ConfigError("model.path", model.path, f"no {hub.TOKENIZER_FILE} was found with it; {remedy}")

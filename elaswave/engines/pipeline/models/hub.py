@@ -11,11 +11,11 @@ Each machine fetches the config, the tokenizer and one form of the weights into 
 A training takes the newest commit, or `model.revision`, and records it for later workers, resumed runs and the export.
 A node that doesn't share the run folder asks the Hub itself, and is refused if it gets another commit.
 
-For a model in a folder, texts are read as bytes if its vocabulary is 256, or if `model.vocabulary` is set. The job
-warns if that leaves a tokenizer unused.
+A folder without a tokenizer reads texts as bytes if its vocabulary is 256, or if `model.vocabulary` is set.
 
 Weights are read from `*.safetensors` or `pytorch_model*.bin`. If tensors are missing or left over, the job names them
-and doesn't start. A folder without such files begins with random weights, as in `configs/train/llama.toml`.
+and doesn't start. A folder without such files or their index begins with random weights, as in
+`configs/train/llama.toml`.
 """
 
 import contextlib

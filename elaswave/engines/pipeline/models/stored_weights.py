@@ -41,10 +41,15 @@ REMEDY = "save the whole model there with save_pretrained, or remove its weights
 
 def find_weight_files(folder: Path) -> list[Path]:
     """Return the files with weights in a folder; if there are none, the model begins with random values."""
-    files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(TRAINER_FILES)]
+    entries = [path for path in sorted(folder.iterdir()) if not path.name.startswith(TRAINER_FILES)]
+    files = [path for path in entries if path.is_file()]
     readable = [path for path in files if path.suffix in READABLE_SUFFIXES]
     if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE_SUFFIXES]):
         why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
+        raise ConfigError("model.path", str(folder), why)
+    # An index, a link that leads nowhere, or an unfinished download.
+    if not readable and (traces := [path.name for path in entries if {*path.suffixes} & {*READABLE_SUFFIXES}]):
+        why = f"has {traces[0]}, but no file with weights; copy them, too, or remove it to begin with random ones"
         raise ConfigError("model.path", str(folder), why)
     return readable
 

@@ -14,6 +14,7 @@ from types import CodeType
 from typing import Any
 
 from elaswave.base.device import CPU
+from elaswave.base.user_code import is_of_product
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.replacements import PATIENCE
 from elaswave.engines.sharded.core import EngineComponent
@@ -21,7 +22,6 @@ from elaswave.engines.sharded.snapshots.flat_shards import buffer_bytes
 from elaswave.engines.sharded.training import ShardedTraining
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.steps.step import Step
-from elaswave.script.variables.objects import is_of_product
 
 SHARD_BYTES_MIN = 16 << 20  # smaller shards are resharded twice in less time than a replay takes
 ARRIVAL_S = 0.25  # a hot standby is a worker by then

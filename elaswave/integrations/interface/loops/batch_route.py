@@ -30,11 +30,11 @@ from typing import Any
 
 from elaswave.base.grouping import grouped
 from elaswave.base.heap import live_instances, with_subclasses
+from elaswave.base.user_code import is_of_product
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.loops.generator_loops import why_it_counts
 from elaswave.script.variables.counters import count_of
 from elaswave.script.variables.iterators import is_native_iterator_type
-from elaswave.script.variables.objects import is_of_product
 from elaswave.script.variables.operands import instruction_of
 from elaswave.script.variables.stack import SOURCES_MAX, CallSite, objects_around
 

@@ -172,6 +172,13 @@ def test_a_hook_on_a_weight_that_layers_share() -> None:
     check(seeded(lambda: [*shared(), nn.Linear(4, 1)]), X, seeded(lambda: [*shared(), nn.Linear(4, 1)]))
 
 
+def test_a_hook_that_clamps_a_weight_that_layers_share_is_refused() -> None:
+    layers = [*shared(), nn.Linear(4, 1)]
+    layers[0].weight.register_hook(lambda gradient: gradient.clamp(-1, 1))
+    with pytest.raises(ConfigError, match=r"0\.weight has a hook that needs its whole gradient"):
+        trained(layers, X)
+
+
 def test_a_layer_that_renormalises_its_own_parameter_is_refused() -> None:
     class Table(nn.Module):
         def __init__(self) -> None:
@@ -196,4 +203,4 @@ def test_hooks_reach_the_objects_that_they_belong_to() -> None:
     recorder, layer = Recorder(), nn.Linear(4, 4)
     layer.register_forward_hook(recorder.note)
     trained([layer, nn.Linear(4, 1)], X)
-    assert recorder.calls == STEPS * 4 + 1  # with the trial pass
+    assert recorder.calls == STEPS * 4 + 2  # with the trial passes

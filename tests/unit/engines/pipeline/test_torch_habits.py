@@ -80,6 +80,7 @@ REFUSED: dict[str, tuple[Habit, str]] = {
     "clip the handle": (lambda script: clip_grad_norm_(script.model.parameters(), 1.0), "set training.clip_norm"),
     "clip by value": (lambda script: clip_grad_value_(script.net.parameters(), 1.0), "register_hook"),
     "change through a view": (lambda script: script.net[0].weight.grad.data[0].clamp_(-1, 1), "register_hook"),
+    "read a gradient": (lambda script: script.net[0].weight.grad.norm(), "step_committed event has their norm"),
     "replace a gradient": (replace_gradient, "register_hook"),
     "a further backward": (lambda script: script.net[0].weight.square().sum().backward(), "changes gradients"),
     "rate of the optimizer": (lambda script: set_rate(script.sgd.param_groups), r"param_groups.0.lr = 0.0.*schedule="),
@@ -107,14 +108,9 @@ def test_clipping_is_refused_also_where_copies_compute(setting: str, has_specs: 
         train(REFUSED["clip the handle" if has_specs else "clip by norm"][0], setting, has_specs=has_specs)
 
 
-def test_a_script_that_reads_gradients_or_clips_beside_the_job_trains_on_and_is_told_once(capfd):
-    def log_norms(script: SimpleNamespace) -> list[float]:
-        return [parameter.grad.norm().item() for parameter in script.net.parameters() if parameter.grad is not None]
-
-    assert train(log_norms) == without_habit()
-    assert capfd.readouterr().err.count("reads zeros in .grad") == 1
-    assert train(REFUSED["clip by norm"][0], "--training.clip_norm=1") == without_habit("--training.clip_norm=1")
-    assert capfd.readouterr().err.count("the job clips by training.clip_norm = 1,") == 1
+def test_clipping_beside_the_job_is_refused_as_its_norm_would_be_wrong():
+    with pytest.raises(ConfigError, match=r"set training\.clip_norm instead"):
+        train(REFUSED["clip by norm"][0], "--training.clip_norm=1")
 
 
 @pytest.mark.parametrize("first_step", [1, 3], ids=["in step with the job", "behind it, as on a new worker"])

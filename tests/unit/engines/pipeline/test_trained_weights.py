@@ -75,6 +75,7 @@ def test_a_module_has_the_weights_of_now_between_steps_and_of_the_last_step_afte
         assert same(model.state_dict(), states[-1])
         module.eval()
         torch.testing.assert_close(module(X), model(X))
+        module.train()
 
     loss, model = train(module, look)
     assert loss == train(net())[0], "looking changes nothing"

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, default_collate
 
 from elaswave.script.data.batches import Batches
-from elaswave.script.data.generators import reachable
+from elaswave.state.generator_search import reachable
 
 datasets = Lazy("datasets")
 SIZE = 12

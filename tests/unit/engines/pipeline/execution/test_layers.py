@@ -147,7 +147,7 @@ def test_the_scripts_modules_are_copied_with_their_values_and_stay_unchanged():
     net = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 3)).eval()
     layers = Layers(net, seed=1, loss=loss_sum)
     built = layers.build(0)
-    assert built.training
+    assert not built.training
     assert not net.training
     with torch.no_grad():
         built.weight.zero_()

@@ -6,19 +6,10 @@ from support.stages import WIDTH, Calls, Vectors, first_stage, loss_with_cuts, s
 from torch import nn
 
 from elaswave import LayerSpec
-from elaswave.engines.pipeline.execution import buffers, modes
 from elaswave.engines.pipeline.models.transformer import frozen_to_buffers
 from elaswave.errors import ConfigError
 
 FREQUENCIES = 10_000 ** -(torch.arange(WIDTH) / WIDTH)
-
-
-@pytest.fixture
-def warnings(monkeypatch):
-    texts = set()
-    for module in (buffers, modes):
-        monkeypatch.setattr(module, "warn_once", lambda log, text: texts.add(text))
-    return texts
 
 
 def plain_loss(layers):
@@ -45,7 +36,7 @@ def rotates_and_adds(linear, x):
 
 @pytest.mark.parametrize("evaluates_first", [False, True])
 @pytest.mark.parametrize("as_spec", [False, True])
-def test_frequencies_keep_float32_beside_tables_that_need_the_cast(as_spec, evaluates_first, warnings):
+def test_frequencies_keep_float32_beside_tables_that_need_the_cast(as_spec, evaluates_first):
     def make():
         return Calls(rotates_and_adds, table=FREQUENCIES.sin(), frequencies=FREQUENCIES.clone(), mask=torch.ones(WIDTH))
 
@@ -57,7 +48,12 @@ def test_frequencies_keep_float32_beside_tables_that_need_the_cast(as_spec, eval
         held = buffers_of(stage, number)
         assert torch.equal(held["frequencies"], FREQUENCIES)
         assert held["table"].dtype is held["mask"].dtype is torch.bfloat16
-    assert [text.split(",")[0] for text in warnings] == ["the buffer table is rounded to torch.bfloat16"]
+
+
+def test_frequencies_that_would_have_to_be_rounded_are_refused():
+    layer = Calls(lambda linear, x: linear(x * (4095 * linear.frequencies).cos()), frequencies=FREQUENCIES.clone())
+    with pytest.raises(ConfigError, match=r"buffer frequencies.*rounding changes the result.*to\(x\.dtype\)"):
+        loss_with_cuts(first_stage([layer], dtype=torch.bfloat16))
 
 
 def test_a_table_that_would_make_the_output_float32_is_cast():
@@ -66,12 +62,11 @@ def test_a_table_that_would_make_the_output_float32_is_cast():
     assert loss_with_cuts(first_stage(layers, dtype=torch.bfloat16)) == pytest.approx(expected, rel=2e-2)
 
 
-def test_frozen_weights_are_cast_like_trained_ones(warnings):
+def test_frozen_weights_are_cast_like_trained_ones():
     layer = Calls(lambda linear, x: (x.float() @ linear.weight.float()).to(x.dtype)).requires_grad_(False)
     frozen_to_buffers(layer)
     stage = first_stage([layer, nn.Linear(WIDTH, WIDTH)], dtype=torch.bfloat16)
     assert {buffer.dtype for buffer in buffers_of(stage).values()} == {torch.bfloat16}
-    assert not warnings
 
 
 def backbone_and_head():
@@ -80,7 +75,7 @@ def backbone_and_head():
     return nn.Sequential(nn.Sequential(nn.Linear(WIDTH, WIDTH), norm, nn.Dropout(0.5)), nn.Linear(WIDTH, WIDTH))
 
 
-def test_a_backbone_in_eval_stays_so_also_after_an_evaluation(warnings):
+def test_a_backbone_in_eval_stays_so_also_after_an_evaluation():
     net = backbone_and_head()
     net[0].eval()
     expected = plain_loss(net)
@@ -89,18 +84,28 @@ def test_a_backbone_in_eval_stays_so_also_after_an_evaluation(warnings):
     stage.evaluate([0], 0, 2, Vectors.inputs)
     net.eval()
     assert loss_with_cuts(stage, step=2) == pytest.approx(expected)
-    assert not warnings
-    net.train()
-    assert loss_with_cuts(stage, step=3) == pytest.approx(expected)
-    assert warnings == {modes.CHANGED}
 
 
-def test_a_model_that_is_in_eval_as_a_whole_trains():
-    net = backbone_and_head().eval()
-    with pytest.raises(ConfigError, match=r"0.1 \(BatchNorm1d\) mixes samples"):
-        first_stage(net)
-    del net[0][1]
-    assert loss_with_cuts(first_stage(net)) != pytest.approx(plain_loss(net))
+@pytest.mark.parametrize("as_spec", [False, True])
+def test_a_model_that_is_in_eval_as_a_whole_stays_so(as_spec):
+    stage = first_stage([LayerSpec(lambda: backbone_and_head().eval())] if as_spec else backbone_and_head().eval())
+    layers = [stage.layers.build(number).eval() for number in range(stage.layers.num_layers)]
+    assert loss_with_cuts(stage) == pytest.approx(plain_loss(layers))
+
+
+@pytest.mark.parametrize("cuts", [(), (1,)])
+@pytest.mark.parametrize("first_mode", [False, True])
+@pytest.mark.parametrize("rate", [0.0, 0.5])
+def test_a_later_change_of_modes_is_refused_if_it_matters(rate, first_mode, cuts):
+    net = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Dropout(rate)).train(first_mode)
+    stage = first_stage(net)
+    first = loss_with_cuts(stage, *cuts)
+    net.train(not first_mode)
+    if rate:
+        with pytest.raises(ConfigError, match=r"layer 1.*train\(\) or eval\(\) since the first step"):
+            loss_with_cuts(stage, *cuts, step=2)
+    else:
+        assert loss_with_cuts(stage, *cuts, step=2) == first
 
 
 @pytest.mark.parametrize("trains", [False, True])

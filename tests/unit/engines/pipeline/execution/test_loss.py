@@ -60,6 +60,8 @@ def test_a_loss_of_torch_is_counted_as_its_mean_counts(loss, output, targets):
     total, count = measure(output, targets)
     assert known
     torch.testing.assert_close(total / count.weight, loss(output, targets), rtol=1e-6, atol=1e-7)
+    if output.shape == targets.shape or not targets.is_floating_point():
+        assert Loss(loss, 1).step_weight([targets]) == count.weight
 
 
 def test_a_sum_of_torch_is_called_as_it_is():
@@ -121,7 +123,7 @@ def test_what_is_no_sum_is_refused(loss, why):
 
 
 def test_a_loss_whose_mean_has_no_count_is_refused_unless_it_sums():
-    with pytest.raises(ConfigError, match="reduction='sum'"):
+    with pytest.raises(ConfigError, match=r"returns \(sum, count\)"):
         Loss(nn.CTCLoss(), 1)
     assert not sum_and_count_of(nn.CTCLoss(reduction="sum"))[1]
 

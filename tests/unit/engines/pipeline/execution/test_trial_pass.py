@@ -8,18 +8,10 @@ from torch import nn
 from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.engines.pipeline.execution import trial_pass
 from elaswave.errors import ConfigError
 
 every_cut = pytest.mark.parametrize("cuts", [(), (1,), (2,), (1, 2)])
 REMEDY = "return it beside the layer's output"
-
-
-@pytest.fixture
-def warnings(monkeypatch):
-    texts = []
-    monkeypatch.setattr(trial_pass, "warn_once", lambda log, text: texts.append(text))
-    return texts
 
 
 def linears():
@@ -81,12 +73,13 @@ def test_a_skip_connection_through_hooks_is_refused():
 
 
 @every_cut
-def test_an_activation_that_is_kept_gets_a_warning(cuts, warnings):
+def test_an_activation_that_is_kept_is_refused_where_a_cut_may_hide_it(cuts):
     activations = {}
     layers = linears()
     layers[1].register_forward_hook(lambda module, inputs, output: activations.update(hidden=output))
-    loss_with_cuts(first_stage(layers), *cuts)
-    assert [text.split(" with ")[0] for text in warnings] == ["layer 1 keeps an activation"]
+    loss_with_cuts(first_stage(layers, may_be_cut=False))
+    with pytest.raises(ConfigError, match=r"layer 1.*keeps an activation.*detach"):
+        loss_with_cuts(first_stage(layers), *cuts)
 
 
 class AddsLoss(torch.autograd.Function):
@@ -128,7 +121,7 @@ def test_a_backward_pass_that_the_job_cannot_follow_is_refused(function, reason,
         loss_with_cuts(first_stage(layers), *cuts)
 
 
-def test_logs_computed_weights_and_garbage_are_no_losses(warnings):
+def test_logs_computed_weights_and_garbage_are_no_losses():
     def leaves_garbage(linear, x):
         cycle = [linear(x).sum()]
         cycle.append(cycle)
@@ -140,14 +133,13 @@ def test_logs_computed_weights_and_garbage_are_no_losses(warnings):
     prune.l1_unstructured(layers[1].linear, "weight", 0.5)
     with pytest.warns(FutureWarning):
         nn.utils.weight_norm(layers[2].linear)
-    loss_with_cuts(first_stage(layers), 4)
-    assert not warnings
+    stage = first_stage(layers)
+    assert loss_with_cuts(stage, 4) == loss_with_cuts(stage, 4, step=2)
 
 
-def test_random_models_pass_with_the_bits_that_they_have_without_a_trial(monkeypatch, warnings):
+def test_random_models_pass_with_the_bits_that_they_have_without_a_trial(monkeypatch):
     for net, shape, _ in filter(runs_in_torch, map(draw_model, range(12))):
         monkeypatch.setattr(Vectors, "inputs", torch.randn(shape))
         monkeypatch.setattr(Vectors, "targets", torch.randn(shape[0], shape[2]))
         stage = first_stage(net, loss_sum)
         assert loss_with_cuts(stage, 2) == loss_with_cuts(stage, 2, step=2)
-    assert not warnings

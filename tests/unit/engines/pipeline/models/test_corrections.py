@@ -1,7 +1,6 @@
 """Models train as their libraries train them, and a training that an earlier release began resumes with its weights."""
 
 import json
-import logging
 from functools import partial
 
 import pytest
@@ -117,7 +116,7 @@ def test_a_training_of_wrongly_cut_blocks_resumes_and_is_told_to_start_anew(tmp_
     save_config(tmp_path / "model", "zamba2", **ZAMBA)
     model = naming(tmp_path / "model")
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(huggingface, "narrow_copy", lambda model: None)
+        earlier_release.setattr(huggingface.CausalLM, "_compared_cut", lambda self: self._cuts[0])
         earlier_release.setattr(huggingface.CausalLM, "_repeated_uses", lambda self: {HEAD: EMBEDDING})
         expected = train(config_of(tmp_path / "whole", 2, *model))
         train(config_of(tmp_path / "saved", 1, *model))
@@ -128,16 +127,22 @@ def test_a_training_of_wrongly_cut_blocks_resumes_and_is_told_to_start_anew(tmp_
     assert "earlier release" not in capfd.readouterr().err
 
 
-def test_a_config_is_told_if_nothing_was_compared_and_draws_nothing(tmp_path, monkeypatch, caplog):
+def test_the_comparison_of_a_config_draws_nothing(tmp_path):
     save_config(tmp_path, "llama")
     before = torch.get_rng_state()
-    with caplog.at_level(logging.WARNING):
+    built_from(tmp_path)
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "why"),
+    [("PARAMETERS_MAX", 10, "can't be compared"), ("next_token_loss", lambda *_: torch.zeros(()), "has another loss")],
+)
+def test_a_config_is_refused_unless_its_layers_are_seen_to_give_the_loss(name, value, why, tmp_path, monkeypatch):
+    save_config(tmp_path, "llama")
+    monkeypatch.setattr(comparison, name, value)
+    with pytest.raises(ConfigError, match=why):
         built_from(tmp_path)
-        assert not caplog.text
-        assert torch.equal(torch.get_rng_state(), before)
-        monkeypatch.setattr(comparison, "PARAMETERS_MAX", 10)
-        assert built_from(tmp_path).parts.blocks
-        assert "was not compared" in caplog.text
 
 
 @pytest.mark.parametrize("origin", ["config", "script"])

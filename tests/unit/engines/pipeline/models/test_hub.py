@@ -16,7 +16,7 @@ from support.training import ROOT
 from elaswave.cli import export
 from elaswave.config import load
 from elaswave.engines.pipeline.data.dataset import build_dataset
-from elaswave.engines.pipeline.models.completion import complete, unused_tokenizer_warning
+from elaswave.engines.pipeline.models.completion import complete
 from elaswave.engines.pipeline.models.export import _tokenizer
 from elaswave.engines.pipeline.models.hub import download_weights
 from elaswave.errors import ConfigError
@@ -145,11 +145,12 @@ def test_vocabulary_and_tokenizer_follow_from_a_name_or_a_folder(hub):
     assert not [*hub.cache.rglob("*.safetensors")]
 
 
-def test_a_folder_with_a_given_vocabulary_reads_bytes_and_says_so(hub):
-    config = config_of(hub.files, "--model.vocabulary=300")
+def test_a_folder_with_a_tokenizer_reads_bytes_only_if_the_config_says_so(hub):
+    with pytest.raises(ConfigError, match=r"has a tokenizer, but .*data\.tokenizer.*data\.encoding"):
+        complete(config_of(hub.files, "--model.vocabulary=300"))
+    config = config_of(hub.files, "--model.vocabulary=300", "--data.encoding=binary")
     assert complete(config) == config
     assert build_dataset(config).sample(0)[0] == ord("D")
-    assert "data.tokenizer" in unused_tokenizer_warning(config)
 
 
 def test_joiners_resumes_and_the_export_keep_the_commit(hub, run):

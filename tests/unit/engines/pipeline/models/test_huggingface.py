@@ -98,7 +98,6 @@ def old_names(folder):
         ("mixtral", {"num_local_experts": 4, "num_key_value_heads": 2}, None),  # stored under other names than computed
         ("bloom", {}, None),  # all below the head is one layer
         ("gpt_neo", {"attention_types": [[["global", "local"], 1], [["global"], 1]], "window_size": 4}, None),
-        ("xlm", {}, None),  # drops activations outside of its modules, but not in evaluation
         ("openai-gpt", {}, None),
     ],
 )

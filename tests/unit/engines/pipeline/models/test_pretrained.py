@@ -197,6 +197,6 @@ def test_the_model_of_a_config_is_exported_with_its_tokenizer(tmp_path):
     save_config(tmp_path / "base", "qwen3_moe", **KINDS["qwen3_moe"])
     save_tokenizer(tmp_path / "base")
     model = ["--model.name=transformers", f"--model.path={tmp_path / 'base'}", "--model.sequence_length=16"]
-    train_by_config(config_of(*model, "--checkpoint.every_steps=2"))
+    train_by_config(config_of(*model, "--checkpoint.every_steps=2", "--data.encoding=binary"))
     export.run([str(tmp_path), str(tmp_path / "flat.safetensors")])
     torch.testing.assert_close(dict(exported(tmp_path).state_dict()), load_file(tmp_path / "flat.safetensors"))

@@ -93,13 +93,13 @@ def test_a_block_that_drops_by_its_own_mode_follows_eval():
 
 
 @pytest.mark.parametrize("has_adapters", [False, True])
-def test_a_model_as_it_was_loaded_trains_with_dropout(has_adapters):
+def test_a_model_as_it_was_loaded_trains_without_dropout_as_in_torch(has_adapters):
     net = dropping_all("gpt2").eval()
     if has_adapters:
         peft = pytest.importorskip("peft")
         options = {"target_modules": ["c_proj"], "modules_to_save": ["ln_f"], "fan_in_fan_out": True}
         net = peft.get_peft_model(net, peft.LoraConfig(r=2, task_type="CAUSAL_LM", **options))
-    expected = plain_losses(copy.deepcopy(net).train())
+    expected = plain_losses(copy.deepcopy(net))
     assert train(net, SAMPLE, config_of(), SGD) == expected
 
 

@@ -14,6 +14,7 @@ from support.lazy import Lazy, needs
 from elaswave.base.heap import live_instances
 from elaswave.config import Model
 from elaswave.engines.pipeline.models.huggingface import from_path
+from elaswave.engines.pipeline.models.stored_weights import find_weight_files
 from elaswave.errors import ConfigError
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
@@ -122,3 +123,18 @@ def test_a_missing_part_of_any_layer_is_refused_at_the_start(lost: str, tmp_path
     save_file(stored, tmp_path / "model.safetensors")
     with pytest.raises(ConfigError, match=r"the files have .* for model\.layers\.2\.mlp"):
         layers_in(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["model.safetensors.index.json", "pytorch_model.bin.index.json", "model.safetensors.part", "model.safetensors"],
+)
+def test_a_folder_that_has_only_traces_of_its_weights_is_refused(name: str, tmp_path: Path):
+    save_config(tmp_path, "llama")
+    assert not find_weight_files(tmp_path)
+    if name == "model.safetensors":  # as in a copy of a folder in the Hub's cache
+        (tmp_path / name).symlink_to("../../blobs/0123")
+    else:
+        (tmp_path / name).write_text("{}")
+    with pytest.raises(ConfigError, match=f"has {name}, but no file with weights"):
+        find_weight_files(tmp_path)
