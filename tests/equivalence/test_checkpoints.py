@@ -142,8 +142,7 @@ def _other_model(folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("harm", "told"),
-    [(_damage_tensor, "checkpoint"), (_lose_a_file, "cannot be read"), (_other_model, "model.width = 64")],
+    ("harm", "told"), [(_damage_tensor, "Bad CRC"), (_lose_a_file, "is missing"), (_other_model, "model.width = 64")]
 )
 def test_a_damaged_checkpoint_is_refused_by_name(starter: Starter, written: Path, tmp_path: Path, harm, told: str):
     start = shutil.copytree(written, tmp_path / written.name)
