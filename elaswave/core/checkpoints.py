@@ -33,7 +33,7 @@ from elaswave.launch.command import Command, short_path
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import first_run_folder, utc_stamp
+from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
@@ -133,6 +133,13 @@ class Checkpoints(CheckpointWriter):
         This is for a job that ends early, is to restart, or has no script that could save the model.
         """
         self.keeps_only_last = self._config.save_last and not self.are_on and self._run_folder is not None
+
+    def choose_run_folder(self) -> None:
+        """Give a process without a launcher a run folder for its last step, if it has no other place for that."""
+        if self._run_folder is None and not self.are_on:
+            self._run_folder = parent_of_runs(os.environ) / self.run
+            self._job_folder = self._run_folder / folders.LAST_SUBFOLDER
+            self._is_in_run_folder = True
 
     def is_due(self, step: int) -> bool:
         """Return whether this step is saved: by the interval, or in place of a checkpoint that a failure has cost."""

@@ -131,6 +131,8 @@ def _stop_job(member: Member, group: Group) -> None:
 
     This is for when all members that have the training state leave after the same step.
     """
+    if isinstance(member.client, SoloClient):
+        member.checkpoints.choose_run_folder()
     save_step(member)
     group.barrier()
     member.leaving.stop_job()

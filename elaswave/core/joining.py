@@ -109,7 +109,7 @@ def connect(config: Config) -> tuple[Client, Communicator]:
     if isinstance(client, NodeClient):
         _joined_client = client
         leave_at_notice(client.ask_to_leave)
-    elif config.checkpoint.every_steps:  # otherwise finishing the step would save nothing
+    elif config.checkpoint.every_steps or config.checkpoint.save_last:  # otherwise a stop would save nothing
         client.release = leave_at_notice(client.ask_to_leave)
     return client, communicator
 

@@ -121,3 +121,17 @@ def test_auto_does_not_start_over_after_an_edit_that_makes_another_training(tmp_
     checkpoints = Checkpoints(from_mapping({"checkpoint": {"resume": "auto"}}), tmp_path / NAME, Recorder())
     with pytest.raises(ConfigError, match=f"the script changed .*anyway: {resuming(skipped)}$"):
         checkpoints.begin_from(None)
+
+
+def test_auto_does_not_start_over_beside_a_last_step_that_its_folder_lacks(tmp_path: Path):
+    last = written(tmp_path / "20260101-000000-a/last", 5, "20260101-000000-a")
+    config = from_mapping({"checkpoint": {"resume": "auto", "folder": str(tmp_path / "saved")}})
+    with pytest.raises(ConfigError, match=f"the run before: {resuming(last)}$"):
+        Checkpoints(config, tmp_path / NAME, Recorder()).begin_from(None)
+
+
+@pytest.mark.parametrize("key", ["folder", "resume"])
+def test_a_url_with_a_password_is_refused_without_showing_it(key: str):
+    with pytest.raises(ConfigError, match="sftp://SECRET@host/run"):
+        from_mapping({"checkpoint": {key: "sftp://me:hidden@host/run"}})
+    from_mapping({"checkpoint": {key: "abfs://container@account/run"}})

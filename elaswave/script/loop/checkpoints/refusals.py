@@ -28,7 +28,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.ending import leaves_good_state
-from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
+from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError, NumericsError
 from elaswave.launch.command import short_path
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.exit_report import is_refusal, report_of
@@ -85,12 +85,14 @@ class LateRefusal:
         has_state = loop.status.step_is_abandoned or not loop.is_catching_up
         if folder is None or self._is_done or not (has_state and member.has_committed_step):
             return
-        if not leaves_good_state(error):
+        if not leaves_good_state(error) or (member.has_left and isinstance(error, SystemExit)):
             return
+        settings = member.config.checkpoint
+        is_wanted = bool(settings.every_steps) or settings.save_last or omissions.is_of_bookkeeping(error)
         try:
             if isinstance(error, ElasWaveError):
                 self._save_after_refusal(folder, error)
-            elif member.step >= FALLBACK_STEPS_MAX or not this_worker.is_unedited:
+            elif member.step >= FALLBACK_STEPS_MAX if this_worker.is_unedited else is_wanted:
                 self._is_done = True
                 self._save_after_error(folder, error)
         except Exception as failure:  # it must not hide the script's error
@@ -102,9 +104,12 @@ class LateRefusal:
         Marker files in the run `folder` say what has happened in other workers. Nothing is saved if the rejected script
         may still fall back to a run without elasticity.
         """
+        if isinstance(error, NumericsError):
+            (folder / FAILED_FILE).touch()
+        # Without a marker, a LaunchError may stem from a damaged state, or follow a save of all workers.
+        has_ended_by_error = type(error) in (LaunchError, NumericsError) and (folder / FAILED_FILE).exists()
         is_refused = is_refusal(error) or (folder / REFUSED_FILE).exists()
-        has_ended_by_error = not is_refused or (type(error) is LaunchError and (folder / FAILED_FILE).exists())
-        if has_ended_by_error or not (this_worker.is_unedited and this_worker.may_fall_back):
+        if has_ended_by_error or (is_refused and not (this_worker.is_unedited and this_worker.may_fall_back)):
             self._is_done = True
             self._remedy = MEND_ERROR if has_ended_by_error else CHANGE_REFUSED
             self._save_last(folder)

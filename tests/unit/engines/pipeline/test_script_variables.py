@@ -37,6 +37,7 @@ def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, mor
     settings = ["--training.steps=8", "--training.train_batch_size=2", "--run.progress=false", "--checkpoint.keep=9"]
     settings += ["--checkpoint.every_steps=3", f"--checkpoint.folder={folder}", *words]
     stopper, total, before, of_main, held = Patience(), torch.zeros(()), [], [], {"iterator": itertools.count()}
+    folder.mkdir(exist_ok=True)
     (ran := folder / "ran.txt").write_text("")
     with ew.join(ew.load_config(None, settings)) as job:
         model = job.pipeline(net, data, loss=nn.MSELoss())
@@ -62,7 +63,7 @@ def script(folder: Path, *words: str, patience: int = 99, fails_in: int = 0, mor
 
 def test_a_resumed_run_has_the_variables_and_repeats_no_step(tmp_path):
     _, _, whole = script(tmp_path)
-    assert script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000003") == ([4, 5, 6, 7, 8], 8, whole)
+    assert script(tmp_path / "branch", f"--checkpoint.resume={tmp_path}/step-00000003") == ([4, 5, 6, 7, 8], 8, whole)
     assert script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000008") == ([], 8, whole)
 
 
@@ -71,19 +72,19 @@ def test_a_run_that_has_stopped_early_decides_anew_and_trains_no_step(last, tmp_
     _, _, stopped = script(tmp_path, patience=last - 1)
     assert script(tmp_path, "--checkpoint.resume=auto", patience=last - 1) == ([last], last, stopped)
     steps, _, longer = script(tmp_path, "--checkpoint.resume=auto")
-    assert (steps, longer) == ([*range(last, 9)], script(tmp_path)[2]), "with more patience"
+    assert (steps, longer) == ([*range(last, 9)], script(tmp_path / "whole")[2]), "with more patience"
 
 
 def test_a_body_that_has_failed_runs_again_in_the_resumed_run(tmp_path):
     with pytest.raises(ArithmeticError):
         script(tmp_path, fails_in=5)
-    assert script(tmp_path, "--checkpoint.resume=auto") == ([5, 6, 7, 8], 8, script(tmp_path)[2])
+    assert script(tmp_path, "--checkpoint.resume=auto") == ([5, 6, 7, 8], 8, script(tmp_path / "whole")[2])
 
 
 def test_a_checkpoint_without_variables_resumes(tmp_path):
     _, _, whole = script(tmp_path)
     (tmp_path / "step-00000006" / VARIABLES_FILE).unlink()
-    steps, _, (_, before, *_) = script(tmp_path, f"--checkpoint.resume={tmp_path}/step-00000006")
+    steps, _, (_, before, *_) = script(tmp_path / "branch", f"--checkpoint.resume={tmp_path}/step-00000006")
     assert steps == [7, 8]
     assert [bias for *_, bias in before] == [bias for *_, bias in whole[1][6:]]
 

@@ -18,7 +18,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.cli.main import main
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NumericsError
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.variables import objects
 from elaswave.state import states
 from elaswave.state.checkpoint import migrate
@@ -225,3 +226,43 @@ def test_a_checkpoint_without_a_journal_makes_the_objects_that_the_script_lacks(
     assert (script.sums.tolist(), script.sums.dtype, script.counts.tolist()) == ([1, 1], torch.float64, [3, 3])
     assert (script.last, script.last.maxlen, script.seen["a"], script.seen["b"]) == (deque([4, 5]), 2, 6, [])
     assert (script.head(7), script.head.training) == (7, False)
+
+
+@pytest.mark.parametrize(
+    "error", [None, ValueError("a bug"), ConfigError("a", 1, "refused"), NumericsError("too large")], ids=repr
+)
+def test_an_early_end_saves_the_last_step_without_an_interval(error, tmp_path: Path, monkeypatch, capfd):
+    def trained(day: int, *, ends_early: bool = False) -> tuple[list[int], float]:
+        (run := tmp_path / f"2026010{day}-000000-a").mkdir()
+        monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(run))
+        torch.manual_seed(0)
+        model, done = nn.Linear(1, 1), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        words = ["--run.progress=false", "--elasticity.script_state=off", *["--checkpoint.resume=auto"] * (day > 1)]
+        with ew.join(ew.load_config(None, words)) as job:
+            job.keep(model, optimizer)
+            for step in job.steps(DataLoader(torch.randn(8, 1), 2), batches_per_step=1, steps=6):
+                if ends_early and error is not None and step.number == 4:
+                    raise error
+                if ends_early and error is None and step.number == 3:
+                    signal.raise_signal(signal.SIGTERM)
+                for x in step:
+                    model(x).square().mean().backward()
+                optimizer.step()
+                done.append(step.number)
+        return done, model.weight.item()
+
+    _, healthy = trained(1)
+    with pytest.raises(SystemExit if error is None else type(error)):
+        trained(2, ends_early=True)
+    assert "20260102-000000-a/last/step-00000003" in capfd.readouterr().err
+    assert trained(3) == ([4, 5, 6], healthy)
+
+
+def test_a_process_without_a_launcher_saves_at_a_stop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("ELASWAVE_RUNS", str(tmp_path))
+    without_interval = "--checkpoint.every_steps=0", "--checkpoint.save_last=true"
+    with pytest.raises(SystemExit):
+        train(*without_interval, stop_at=3)
+    (run,) = tmp_path.iterdir()
+    assert train(*without_interval, f"--checkpoint.resume={run}") == [4, 5, 6]
