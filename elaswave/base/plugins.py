@@ -12,35 +12,46 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import CodeType, ModuleType
 from typing import Any, TypeVar
 
+from elaswave.base.add_on import AddOn
 from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError
 
 LAB = "elaswave.lab"
 """Package of benchmarks, the simulator and research. The product doesn't import it: its `catalogue` lists its parts."""
+ADD_ON = "elaswave.integrations"
+"""Package of the add-on for frameworks, which the product doesn't import either."""
 
 Plugin = TypeVar("Plugin")
 
 
+@cache
+def _catalogue(package: str) -> ModuleType | None:
+    """Return the module in which an optional package registers what it adds; None if that package isn't installed."""
+    name = f"{package}.catalogue"
+    return importlib.import_module(name) if find_spec(package) and find_spec(name) else None
+
+
 def lab_table(table: str) -> Mapping[str, Any]:
     """Return the table of this name from the lab's `catalogue`, such as `PARTS` or `COMMANDS`."""
-    return getattr(importlib.import_module(f"{LAB}.catalogue"), table)
+    return getattr(_catalogue(LAB), table, {})
 
 
 @cache
-def framework_table(table: str) -> Any:
-    """Return the entry of this name from the `catalogue` of the integrations, such as `PACKAGES` or `TESTED`.
+def add_on() -> AddOn:
+    """Return what the add-on for frameworks has registered.
 
-    A config's job doesn't load that catalogue, so the modules that such a job imports call this only in functions.
+    A config's job doesn't load it, so the modules that such a job imports call this only in functions.
     """
-    return getattr(importlib.import_module("elaswave.integrations.catalogue"), table)
+    return getattr(_catalogue(ADD_ON), "ADD_ON", AddOn())
 
 
-def framework_part(name: str) -> Any:
-    """Import and return the module of the integrations that their `catalogue` lists under this name in `PARTS`."""
-    return importlib.import_module(framework_table("PARTS")[name])
+def add_on_part(name: str) -> Any:
+    """Import and return the add-on's module that is registered under this name; None without the add-on."""
+    return importlib.import_module(add_on().parts[name]) if add_on().parts else None
 
 
 class Registry(Mapping[str, Plugin]):

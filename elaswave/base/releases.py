@@ -11,7 +11,7 @@ import re
 from importlib import metadata
 from typing import NamedTuple
 
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.errors import NotElastic
 
 Release = tuple[int, int]
@@ -51,10 +51,10 @@ TESTED = {
     "torchao": Releases((0, 17), (0, 18)),
     "triton": Releases((3, 9), (3, 9)),
 }
-"""The tested releases of the libraries that are patched or subclassed; the first word of a key is the package's name.
-
-`integrations/catalogue.py` has those of the frameworks.
-"""
+"""The tested releases of the libraries that are patched or subclassed; a key's first word is the package's name."""
+MODEL_LIBRARIES = {"transformers": ((5, 20), "5.27.1"), "peft": ((0, 22), "0.22.0"), "deepspeed": ((0, 19), "0.19.9")}
+"""The libraries whose models a pipeline trains, each with its oldest tested release and its newest tested version."""
+TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
 
 aliases: dict[str, str] = {}
 """For a library that is published under two names: the module prefixes that this process uses, by declared prefix."""
@@ -64,7 +64,20 @@ distributions: dict[str, str] = {}
 
 def all_tested() -> dict[str, Releases]:
     """Return the tested releases of libraries and frameworks, by the keys that patches name."""
-    return TESTED | framework_table("TESTED")
+    frameworks = {**MODEL_LIBRARIES, **add_on().tested}
+    return TESTED | {name: Releases(oldest, release_of(newest)) for name, (oldest, newest) in frameworks.items()}
+
+
+def newest_tested() -> dict[str, str]:
+    """Return each framework's newest tested version, which is advised if a later fix of its release doesn't fit."""
+    return {name: newest for name, (_, newest) in {**MODEL_LIBRARIES, **add_on().tested}.items()}
+
+
+def transformers_problem(version: str | None, torch_version: str) -> str:
+    """Return why this version of transformers doesn't work with a torch that it accepts; empty if it works."""
+    if version and release_of(torch_version) == (2, 7) and (5, 20) <= release_of(version) < (5, 25):
+        return "can't import its models with torch 2.7"
+    return ""
 
 
 def distribution_of(package: str) -> str:
@@ -111,7 +124,7 @@ def install_advice(tested: str) -> str:
     if package == "python":
         return f"use Python {releases}"
     version = installed(package)
-    newest = framework_table("NEWEST_TESTED").get(package)
+    newest = newest_tested().get(package)
     package = distribution_of(package)
     if version is None or not releases.include(release_of(version)):
         return f"pip install '{releases.requirement(package)}'"

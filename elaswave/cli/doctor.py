@@ -18,7 +18,17 @@ from typing import Any
 from elaswave.base.file_lock import LEASE_S
 from elaswave.base.formatting import size
 from elaswave.base.patches import TRY_IT, UNTESTED, declared_patches
-from elaswave.base.releases import PYTHON, TORCH, TORCH_FOR_FSDP, all_tested, installed, release_of
+from elaswave.base.plugins import add_on_part
+from elaswave.base.releases import (
+    PYTHON,
+    TORCH,
+    TORCH_FOR_FSDP,
+    TRANSFORMERS_REMEDY,
+    all_tested,
+    installed,
+    release_of,
+    transformers_problem,
+)
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
 from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
@@ -26,7 +36,6 @@ from elaswave.cli.run import default_workers, script_command
 from elaswave.config.given import given_to_launcher
 from elaswave.control.protocol.secret import NO_FILE
 from elaswave.errors import ConfigError
-from elaswave.integrations.catalogue import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import seeds_of
 from elaswave.run import run_folder
@@ -345,7 +354,7 @@ def _check_gpus(
     The drill is a small job over NCCL in which one worker is killed. `has_carried` means that NCCL has worked before
     the kill.
     """
-    from elaswave.cli import doctor_gpus, doctor_script  # these need torch
+    from elaswave.cli import doctor_gpus, doctor_report  # these need torch
 
     gpus = doctor_gpus.describe_gpus()
     workers = min(_num_gpus(machine), args.workers or _num_gpus(machine))
@@ -359,7 +368,7 @@ def _check_gpus(
         findings.append(
             _failure_if("NCCL abort", drill.problem, remedy, "survivors of a kill go on, and use NCCL again")
         )
-    return findings, gpus | {"output": doctor_script.lines_to_report(drill.run)}
+    return findings, gpus | {"output": doctor_report.lines_to_report(drill.run)}
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:
@@ -406,14 +415,22 @@ def _try_script(
 
     `entries` go into the report.
     """
-    from elaswave.cli.doctor_script import run_trial  # these need torch
-    from elaswave.cli.trial_runs import Trial
+    if (trial := add_on_part("trial")) is None:
+        raise ConfigError(
+            "doctor", args.script, "trying a script needs the add-on; give no script to check the machine"
+        )
 
     if not args.json:
         _print_findings([finding for finding in findings if finding.level is not Level.OK])
-    trial = Trial(words=words, workers=args.workers or default_workers(), folder=folder, timeout_s=args.timeout)
-    is_command = _program_of(args) is not None
-    return run_trial(trial, entries, is_command=is_command, workers=args.workers, as_json=args.json)
+    text, is_ok = trial.run_trial(
+        trial.Trial(words=words, workers=args.workers or default_workers(), folder=folder, timeout_s=args.timeout),
+        entries,
+        is_command=_program_of(args) is not None,
+        workers=args.workers,
+        as_json=args.json,
+    )
+    print(text)
+    return int(not is_ok)
 
 
 def _conclude(args: argparse.Namespace, words: Sequence[str], machine: Machine, findings: Sequence[Finding]) -> int:
@@ -436,7 +453,7 @@ def _conclude(args: argparse.Namespace, words: Sequence[str], machine: Machine, 
     verdict = f"no job can run here; failures: {failures}" if failures else "jobs can run here"
     verdict += f"; warnings: {warnings}" if warnings else ""
     if folder is not None:
-        from elaswave.cli.doctor_script import REPORT_FILE, write_report  # needs torch
+        from elaswave.cli.doctor_report import REPORT_FILE, write_report  # needs torch
 
         report = write_report(folder / REPORT_FILE, report, words, os.environ)
         verdict += f"\nto attach to a bug report: {short_path(folder / REPORT_FILE)}"

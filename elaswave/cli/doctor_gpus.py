@@ -20,8 +20,7 @@ import torch
 
 from elaswave.base.child_process import ChildProcess
 from elaswave.base.log import log
-from elaswave.cli.trial_runs import Trial, TrialRun
-from elaswave.cli.trial_table import describe_failure
+from elaswave.cli.watched_job import JobRun, WatchedJob, describe_failure
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import FALLS_BACK, PROVED_STEPS
 from elaswave.reports.history import History
@@ -33,7 +32,7 @@ TERMINAL_STYLE = re.compile(r"\x1b\[[\d;]*m")
 
 
 class Drill(NamedTuple):
-    run: TrialRun
+    run: JobRun
     has_carried: bool  # NCCL has passed its probation before the kill
     problem: str  # empty if it has done so again after the kill
 
@@ -41,10 +40,10 @@ class Drill(NamedTuple):
 def run_drill(folder: Path, workers: int, timeout_s: float) -> Drill:
     """Test NCCL with a small job in which a worker is killed; stop when NCCL works again, or anything goes wrong."""
     log.info(f"a job on {workers} GPUs, with a worker killed while the others wait in NCCL")
-    trial = Trial(words=DRILL, workers=workers, folder=folder, timeout_s=min(timeout_s, DRILL_TIMEOUT_S))
+    job = WatchedJob(words=DRILL, workers=workers, folder=folder, timeout_s=min(timeout_s, DRILL_TIMEOUT_S))
     settings = f"--elasticity.collectives=nccl --elasticity.min_workers={workers}"
     # NCCL must work in two views of the job: before the kill, and with the replacement.
-    run = trial.until(
+    run = job.until(
         "nccl", settings, lambda history: bool(_unexpected_failure(history)) or _proved_views(history, workers) > 1
     )
     problem = _unexpected_failure(run.history) or (run.problem and describe_failure(run.problem, run.output))

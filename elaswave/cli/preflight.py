@@ -11,6 +11,7 @@ from elaswave.base import releases
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
+from elaswave.base.releases import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.training import Source
 from elaswave.engines.pipeline import footprint
@@ -20,7 +21,6 @@ from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
 from elaswave.faults import scenario
-from elaswave.integrations.catalogue import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.launch import launch_settings
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.reports import sinks

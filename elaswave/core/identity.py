@@ -41,9 +41,9 @@ from elaswave.communicator.torch_group import resolve
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
-from elaswave.launch.agent.started_script import original_of
 from elaswave.launch.command import MAY_DIFFER
 from elaswave.launch.launch_settings import TRAINER_MODULE
+from elaswave.launch.worker.script_facts import original_of
 from elaswave.launch.worker.unused_settings import peek_arguments
 from elaswave.state.numerics.threads import can_flush
 

@@ -536,7 +536,7 @@ class Elastic(_AnyTrainer):
         files = self.__sharded_files
         if (shards := shards_in(checkpoint)) is not None:
             if files is None:
-                from elaswave.engines.sharded.framework_checkpoints import load_unsharded
+                from elaswave.integrations.trainer.shard_io import load_unsharded
 
                 load_unsharded(shards, self.model, [self.optimizer.optimizer], other_modules(self))
             else:

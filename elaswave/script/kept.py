@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.base.device_copies import Read, fetch_all
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.module_tree import ModuleTree
@@ -33,7 +33,7 @@ saved. A script sets most of this up before it trains, perhaps in another way wh
 in the steps of some loop belongs to the state.
 """
 SETUP_KINDS = GROUPS, TRAINED, BUFFERS
-UNKNOWN_OPTIMIZER = framework_table("MESSAGES")["unknown optimizer"]
+UNKNOWN_OPTIMIZER = "an optimizer {} trains {}, and the framework has not got it: " + add_on().optimizer_remedy
 UNLOADABLE = "must be the same model on all workers, whose load_state_dict takes what its state_dict returns ({})"
 COMPLAINT_MAX = 400  # characters; torch names every weight
 SetupKey = tuple[str, str]  # one of these kinds, and a name or number

@@ -7,7 +7,6 @@ words can be computed at once: by one kernel of Triton, or without it by some hu
 import contextlib
 from collections.abc import Callable
 from functools import cache
-from importlib import import_module
 
 import torch
 
@@ -36,7 +35,8 @@ def masks(keys: torch.Tensor, size: int, threshold: int) -> torch.Tensor:
 def _draw_for(device: torch.device) -> Draw:
     """Return Triton's kernel if it gives the right bits on this device, or else torch's operations."""
     with contextlib.suppress(Exception):  # Triton may be missing, and a compiler can raise anything
-        in_triton = import_module("elaswave.state.philox_in_triton").masks
+        from elaswave.state.philox_in_triton import masks as in_triton
+
         trial = torch.tensor(TRIAL_KEYS, device=device), TRIAL_SIZE, 1 << 15
         if torch.equal(in_triton(*trial), _in_torch(*trial)):
             return in_triton

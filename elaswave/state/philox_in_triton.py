@@ -8,8 +8,7 @@ import torch
 import triton
 import triton.language as tl
 
-from elaswave.state.philox import PER_COUNTER
-
+PER_COUNTER = 16  # the kernel's four words of four values each
 COUNTERS = 128  # per program
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from support import warm
 
-from elaswave.cli.doctor_script import without_secrets
-from elaswave.cli.trial_command import trial_of_command
-from elaswave.cli.trial_runs import Trial
+from elaswave.cli.doctor_report import without_secrets
 from elaswave.errors import ConfigError
+from elaswave.integrations.doctor.command import trial_of_command
+from elaswave.integrations.doctor.runs import Trial
 
 TIMEOUT_S = 600  # for up to seven runs
 pytestmark = pytest.mark.timeout(TIMEOUT_S + 20)

@@ -20,12 +20,12 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.inbox import Inbox, Outbox, PendingMessage, Receive
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
-from elaswave.engines.deepspeed.training import Training
 from elaswave.engines.pipeline.execution.executor import Executor
 from elaswave.engines.pipeline.execution.layer_timer import LayerTimer
 from elaswave.engines.pipeline.migration import Migration
 from elaswave.engines.pipeline.rechecks import PipelineRechecks
 from elaswave.faults.coordination import FaultRequests
+from elaswave.integrations.deepspeed.training import Training
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.loop.steps.once import Once

@@ -10,7 +10,7 @@ import elaswave.engines.loop.engine
 import elaswave.engines.pipeline.optimizer_handle
 import elaswave.engines.sharded.engine
 import elaswave.job  # noqa: F401
-from elaswave.engines.deepspeed.engine import warm_up
+from elaswave.integrations.deepspeed.engine import warm_up
 
 if importlib.util.find_spec("deepspeed") is not None:
     warm_up()

@@ -71,7 +71,7 @@ def seed(step: int, number: int) -> int:
 
 
 def die_in_save(job: Any, deadly_step: int) -> None:
-    from elaswave.engines.deepspeed import checkpoints
+    from elaswave.integrations.deepspeed import checkpoints
 
     write = checkpoints._write_parameters
 

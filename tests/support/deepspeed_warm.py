@@ -2,6 +2,6 @@
 
 from support import deepspeed_plain, deepspeed_script, tied_pipeline  # noqa: F401
 
-from elaswave.engines.deepspeed.engine import warm_up
+from elaswave.integrations.deepspeed.engine import warm_up
 
 warm_up()

@@ -17,7 +17,7 @@ import torch
 import triton
 import triton.language as tl
 
-from elaswave.base.kernels.in_torch import LANES, Before, Tensors, Weighing, magic, resolution
+from elaswave.base.kernels.operands import LANES, Before, Tensors, Weighing, magic, resolution
 
 SIZE = 1024  # elements per program
 ROW_MAX = 9  # integers in the longest row of a table

@@ -10,7 +10,7 @@ from itertools import chain
 import numpy as np
 import torch
 
-from elaswave.base.kernels import in_torch
+from elaswave.base.kernels import in_torch, operands
 from elaswave.base.kernels.library import LOOPS, load
 
 STATE = 3  # tensors of the state that `adamw` steps: weights, first and second moment
@@ -42,7 +42,7 @@ def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is
         return _add_narrow(values, sums.zero_() if is_first else sums, exponent)
     addresses = _address(values, torch.float32, n), _address(sums, torch.int64, n)
     add = load(LOOPS).elaswave_begin_fixed if is_first else load(LOOPS).elaswave_add_fixed
-    bits = add(*addresses, n, in_torch.magic(exponent))
+    bits = add(*addresses, n, operands.magic(exponent))
     return struct.unpack("f", struct.pack("I", bits))[0]
 
 
@@ -63,7 +63,7 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
         return
     n = len(sums)
     addresses = _address(sums, torch.int64, n), _address(out, torch.float32, n)
-    load(LOOPS).elaswave_to_float(*addresses, n, in_torch.resolution(exponent))
+    load(LOOPS).elaswave_to_float(*addresses, n, operands.resolution(exponent))
 
 
 def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
@@ -92,9 +92,9 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
 def scale_bits(exponent: int) -> tuple[int, int]:
     """Return the two constants of a fixed-point scale as integers, as the pieces of `mean` hold them.
 
-    They are the bits of the float64 results of `in_torch.magic` and `in_torch.resolution`.
+    They are the bits of the float64 results of `operands.magic` and `operands.resolution`.
     """
-    return struct.unpack("2q", struct.pack("2d", in_torch.magic(exponent), in_torch.resolution(exponent)))
+    return struct.unpack("2q", struct.pack("2d", operands.magic(exponent), operands.resolution(exponent)))
 
 
 def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:

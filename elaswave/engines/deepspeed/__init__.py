@@ -1,1 +1,1 @@
-"""The engine for a stock DeepSpeed engine with ZeRO stage 1 or 2."""
+"""What a pipeline takes over from DeepSpeed: its config, and its `PipelineModule`."""

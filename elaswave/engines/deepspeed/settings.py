@@ -20,7 +20,7 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config.loading import apply_overrides, from_mapping, read_toml
 from elaswave.engines.deepspeed.config import ZeroConfig, read_config
-from elaswave.engines.deepspeed.internals import import_deepspeed
+from elaswave.engines.deepspeed.library import import_deepspeed
 from elaswave.errors import ConfigError, NotElastic
 
 DEEPSPEED_CONFIG = Patch(

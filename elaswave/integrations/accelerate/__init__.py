@@ -34,7 +34,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints, loaders, split_batches
 from elaswave.integrations.accelerate.shares import DispatchedShare, RankShare
 from elaswave.integrations.accelerate.trigger import Trigger
-from elaswave.integrations.interface import catching_up, checkpointing, data_parallel, framework_loop, launched
+from elaswave.integrations.interface import catching_up, checkpointing, data_parallel, framework_loop, launched, updates
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
@@ -47,7 +47,7 @@ from elaswave.integrations.sharding.variables import asks_for_sharding, take_var
 from elaswave.job import Job
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.script.assigned import assigned
-from elaswave.state.checkpoint import remote, updates
+from elaswave.state.checkpoint import remote
 
 if TYPE_CHECKING:
     from elaswave.integrations.accelerate.sharded import ShardedModels

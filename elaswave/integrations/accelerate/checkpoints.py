@@ -23,9 +23,10 @@ from accelerate.utils import RNG_STATE_NAME, ProjectConfiguration
 
 from elaswave.base.files import move_file
 from elaswave.errors import ConfigError
+from elaswave.integrations.interface import updates
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.assigned import assigned
-from elaswave.state.checkpoint import folders, updates
+from elaswave.state.checkpoint import folders
 
 NUMBERED = re.compile(r"checkpoint_(\d+)")
 POSITION_FILE = "elaswave.json"  # the position of the training, beside the states that Accelerate saves

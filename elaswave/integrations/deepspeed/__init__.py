@@ -1,1 +1,1 @@
-"""Three ways to train with DeepSpeed: `elastic.join`, `pipeline.Pipeline`, and `launch --deepspeed` with `settings`."""
+"""Trains a stock DeepSpeed engine with ZeRO stage 1 or 2: `elastic.join` begins it, and `training` has its steps."""

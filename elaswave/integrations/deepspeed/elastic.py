@@ -16,12 +16,12 @@ from elaswave.core import session
 from elaswave.core.joining import connect
 from elaswave.core.member import Member
 from elaswave.core.step import begin_attempt, end_attempt, offer_steps
-from elaswave.engines.deepspeed import engine
-from elaswave.engines.deepspeed.checkpoints import check_folder
 from elaswave.engines.deepspeed.settings import Batch, batch_of, check_engine, read
-from elaswave.engines.deepspeed.training import Build, Training
 from elaswave.faults.injector import open_probe
 from elaswave.handles import Handle
+from elaswave.integrations.deepspeed import engine
+from elaswave.integrations.deepspeed.checkpoints import check_folder
+from elaswave.integrations.deepspeed.training import Build, Training
 from elaswave.integrations.interface import launched
 from elaswave.launch.write_sandbox.entry import sandbox_if_successor
 from elaswave.run.run_folder import current_run_folder

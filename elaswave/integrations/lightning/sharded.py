@@ -19,7 +19,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import checkpointing, framework_loop
+from elaswave.integrations.interface import checkpointing, framework_loop, updates
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.runtime import ShardedRuntime
@@ -44,7 +44,7 @@ from elaswave.job import Job
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import Undo
-from elaswave.state.checkpoint import folders, storage, updates
+from elaswave.state.checkpoint import folders, storage
 from elaswave.state.rng_resharding import GLOBAL_GENERATORS, restoring
 
 WEIGHTS = "state_dict"  # keys in a Trainer's checkpoint

@@ -13,9 +13,9 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from elaswave.base.log import log
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.updates import WRITING_MARK
 from elaswave.state.checkpoint import folders, remote
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
-from elaswave.state.checkpoint.updates import WRITING_MARK
 
 SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
 """The folder in a checkpoint that has the shards.

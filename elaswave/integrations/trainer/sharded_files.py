@@ -33,13 +33,13 @@ from transformers.trainer import SCHEDULER_NAME
 from transformers.trainer_utils import rotate_checkpoints
 from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_NAME
 
-from elaswave.engines.sharded import framework_checkpoints
 from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.integrations.sharding.exports import has_adapters, prepare_exports, write_whole_model
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.states import accept_whole_state
 from elaswave.integrations.sharding.variables import show_plugins
+from elaswave.integrations.trainer import shard_io
 from elaswave.integrations.trainer.checkpoint_shards import (
     SHARDS_FOLDER,
     mark_unfinished,
@@ -94,15 +94,13 @@ class ShardedFiles:
         """Load this worker's shards of the models and optimizer from a checkpoint of any number of workers."""
         trainer = self._trainer
         optimizers = [trainer.optimizer.optimizer]
-        self.check_frozen = framework_checkpoints.load_shards(
-            self.engine, folder, trainer.model, optimizers, self._other_models
-        )
+        self.check_frozen = shard_io.load_shards(self.engine, folder, trainer.model, optimizers, self._other_models)
 
     # -- saving ----------------------------------------------------------------------------------------------------
 
     def for_checkpoint(self) -> AbstractContextManager[None]:
         """Let `save_model` write the model of a checkpoint in this context, before `save_checkpoint` adds the rest."""
-        framework_checkpoints.finish_saves(self.engine)
+        shard_io.finish_saves(self.engine)
         return assigned(self, is_for_checkpoint=True)
 
     @property
@@ -156,7 +154,7 @@ class ShardedFiles:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
         # An earlier save that ends later would delete or count this checkpoint.
-        framework_checkpoints.finish_saves(self.engine)
+        shard_io.finish_saves(self.engine)
         self._write_on_main(write_checkpoint, has_weights=has_weights and not has_model)
 
     def write_scheduler(self, folder: str) -> None:
@@ -184,7 +182,7 @@ class ShardedFiles:
             rotate_checkpoints(str(folder.parent), limit, best, use_mtime=True)
 
         is_awaited = is_at_stop or trainer.control.should_training_stop or _is_used_at_once(trainer)
-        framework_checkpoints.save_shards(
+        shard_io.save_shards(
             self.engine,
             folder / SHARDS_FOLDER,
             trainer.model,

@@ -125,7 +125,7 @@ def install(*, uses_framework: bool, creates_group: bool) -> None:
     """Make the script that this worker is about to run elastic, or watch it as one that keeps its processes.
 
     Args:
-        uses_framework: the user's own code imports accelerate; see `catalogue.DIRECT_USE`.
+        uses_framework: the user's own code imports accelerate; see `AddOn.direct_use`.
         creates_group: the script creates a process group itself, so it runs as under torchrun.
     """
     global _uses_accelerate

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from elaswave.base import device, topology
-from elaswave.base.kernels import in_torch
+from elaswave.base.kernels import in_torch, operands
 from elaswave.base.topology import View
 from elaswave.communicator import dynamic, guard, torch_group
 from elaswave.communicator.group import Group
@@ -155,7 +155,7 @@ def _one_for_each(dtype: torch.dtype) -> Callable[..., torch.Tensor]:
 
 def _lanes_of_rows(matrices: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return an empty result in the shape of the `square_lanes` kernel's: `LANES` partial sums for each row."""
-    return matrices[0].new_empty(sum(map(len, matrices)), in_torch.LANES, dtype=torch.float64)
+    return matrices[0].new_empty(sum(map(len, matrices)), operands.LANES, dtype=torch.float64)
 
 
 EMPTY_RESULTS = {
@@ -197,7 +197,7 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, torch_fallback: Callable
     return launch
 
 
-def _digest_kernel_bytes(weighing: in_torch.Weighing) -> int:
+def _digest_kernel_bytes(weighing: operands.Weighing) -> int:
     """Return the bytes that the `weigh` kernel reads: only its spans, though it is given a whole tensor for each."""
     return weighing.dtype.itemsize * sum(size for _, size, _ in weighing.spans)
 

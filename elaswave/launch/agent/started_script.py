@@ -17,7 +17,7 @@ import os
 import re
 import runpy
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import cache
 from importlib import metadata
@@ -27,7 +27,7 @@ from pathlib import Path
 from types import ModuleType
 
 from elaswave.base import linux, stacks
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.base.user_code import is_user_code
 from elaswave.config.loading import load_command, names_user_code
@@ -47,9 +47,9 @@ from elaswave.launch.restarts.board import SharedProgress
 from elaswave.launch.worker import arrival, gpu_gate
 from elaswave.launch.worker.late_compiler import COMPILER
 from elaswave.launch.worker.original_modules import OriginalModules
+from elaswave.launch.worker.script_facts import FACTS_VARIABLE, ScriptFacts, facts_about, original_of
 from elaswave.launch.worker.unused_settings import script_arguments
 
-FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
 SANDBOX_ENTRY = "elaswave.launch.write_sandbox.entry"
 FILES_MAX = 100
@@ -76,21 +76,6 @@ class ScriptImports:
     uses_elaswave: bool = False  # it or a module of the user's imports it, perhaps in a function
     uses_framework: bool = False  # the same for a framework that libraries import, too; not only its tools
     creates_group: bool = False  # its own text creates torch's process group
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptFacts:
-    """What an agent tells its workers about their script."""
-
-    program: str  # its absolute path, or the name of a module
-    copy_path: str  # of its text; empty for a module
-    modules_path: str  # of the texts of the user's modules
-    board_path: str
-    is_config: bool
-    needs_sandbox: bool  # it runs code of the user's
-    uses_elaswave: bool
-    uses_framework: bool
-    creates_group: bool
 
 
 # -- in the agent ----------------------------------------------------------------------------------------------
@@ -250,7 +235,7 @@ def _packages_of_each_worker() -> frozenset[str]:
 
     A fork server that has imported such a toolkit can't fork, and the workers would have waited for it in vain.
     """
-    packages = framework_table("RANK_AT_IMPORT")
+    packages = add_on().rank_at_import
     names = "|".join(packages).replace("_", "[-_]")
     requirement = re.compile(rf"^Requires-Dist: (?:{names})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE)
     with contextlib.suppress(OSError, ValueError, TypeError):  # a package's records are damaged
@@ -338,11 +323,11 @@ class _ImportScanner:
         """Scan the source of one file. Errors in it are ignored: the worker reports them."""
         is_first_file = not self._files_read
         self._files_read.add(path)
-        self._compiles |= bool(_USES_COMPILER.search(text) or framework_table("USES_COMPILER").search(text))
+        self._compiles |= bool(_USES_COMPILER.search(text) or add_on().uses_compiler.search(text))
         self.uses_elaswave |= _IMPORTS_ELASWAVE.search(text) is not None
-        self._uses_framework |= framework_table("DIRECT_USE").search(text) is not None
+        self._uses_framework |= add_on().direct_use.search(text) is not None
         if is_first_file:
-            self._creates_group = bool(_CREATES_GROUP.search(text) or framework_table("CREATES_GROUP").search(text))
+            self._creates_group = bool(_CREATES_GROUP.search(text) or add_on().creates_group.search(text))
         if len(text) > SOURCE_BYTES_MAX:
             self._variables.add(UNKNOWN_VARIABLE)
             return
@@ -423,7 +408,7 @@ def run(words: Sequence[str]) -> None:
     sys.modules["__main__"] = main
     main.__annotations__ = {}
     program = words[1] if words[0] == "-m" else os.path.abspath(words[0])
-    facts = _facts_about(program, os.environ)
+    facts = facts_about(program, os.environ)
     if facts is not None and facts.needs_sandbox:
         OriginalModules(Path(facts.modules_path)).install()
     if facts is not None and facts.is_config:
@@ -487,23 +472,6 @@ def _print_whole_lines() -> None:
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
-
-
-def original_of(path: str, environ: Mapping[str, str]) -> Path:
-    """Return the path of the text that a script had when the job began; the script's own path if it has no copy."""
-    facts = _facts_about(path, environ)
-    return Path(path if facts is None else facts.copy_path)
-
-
-def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None:
-    """Return what the agent has told about this program.
-
-    That is None without an agent, and for any other program, such as one that the script has started.
-    """
-    if FACTS_VARIABLE not in environ:
-        return None
-    facts = ScriptFacts(**json.loads(environ[FACTS_VARIABLE]))
-    return facts if facts.program == program else None
 
 
 def _run_file(path: str, main: ModuleType) -> None:

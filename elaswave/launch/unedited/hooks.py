@@ -6,16 +6,16 @@ Importing this module must not import torch.
 import os
 from collections.abc import Sequence
 
-from elaswave.base.plugins import framework_part
+from elaswave.base.plugins import add_on_part
 from elaswave.launch.launch_settings import OWN_PROCESSES, UNPATCHED
 from elaswave.launch.restarts.worker import safe_restarts
 from elaswave.launch.unedited import marks, start_seed
 from elaswave.launch.worker import gpu_gate
 from elaswave.launch.write_sandbox.entry import sandbox_if_late
 
-_elastic_classes = framework_part("elastic classes")
-_first_use = framework_part("first use")
-_trial = framework_part("trial")
+_elastic_classes = add_on_part("elastic classes")
+_first_use = add_on_part("first use")
+_trial = add_on_part("trial's probe")
 
 
 def enter_sandbox_and_trial(words: Sequence[str]) -> None:
@@ -24,7 +24,8 @@ def enter_sandbox_and_trial(words: Sequence[str]) -> None:
     `words` follow `python` in this process's command.
     """
     sandbox_if_late()
-    _trial.install(words)
+    if _trial is not None:
+        _trial.install(words)
 
 
 def make_elastic_if_unedited(
@@ -43,9 +44,11 @@ def make_elastic_if_unedited(
     if not (creates_group or os.environ.get(OWN_PROCESSES)):
         gpu_gate.install_with_torch()
     if uses_elaswave and not os.environ.get(OWN_PROCESSES):
-        _first_use.watch()
+        if _first_use is not None:
+            _first_use.watch()
     else:
         if not (creates_group or os.environ.get(OWN_PROCESSES)):
             start_seed.install()
-        _elastic_classes.install(uses_framework=uses_framework, creates_group=creates_group)
+        if _elastic_classes is not None:
+            _elastic_classes.install(uses_framework=uses_framework, creates_group=creates_group)
         safe_restarts.install(board_path)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import dropwhile
 from pathlib import Path
 
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.processes import ancestors, command_of
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command, program_words
@@ -44,7 +44,7 @@ def with_backend(commands: Iterable[Sequence[str]]) -> list[str]:
     """Return the first command that is a launcher's, with ElasWave's backend in place of its own; empty if none is."""
     for command in commands:
         words = _program_of(command)
-        for launcher in (*LAUNCHERS, *framework_table("LAUNCHERS")):
+        for launcher in (*LAUNCHERS, *add_on().launchers):
             if tuple(Path(word).name for word in words[: len(launcher)]) == launcher:
                 script = launcher[0] if shutil.which(launcher[0]) == words[0] else words[0]
                 program = [command[0], "-m"] if launcher[0] == "-m" else [script]

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 
 from elaswave.base.patches import Patch
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.user_code import behind_relays
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
@@ -129,7 +129,7 @@ def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
 def is_script_asking() -> bool:
     """Return whether the present question for the main worker is the script's, and not a framework's own."""
     caller = find_caller(1, _is_relay_frame)
-    return caller is None or not (package_of(caller) in framework_table("PACKAGES") or _is_c10d_frame(caller))
+    return caller is None or not (package_of(caller) in add_on().packages or _is_c10d_frame(caller))
 
 
 def _is_c10d_frame(frame: FrameType) -> bool:
@@ -140,7 +140,7 @@ def _is_relay_frame(frame: FrameType) -> bool:
     """Return whether a frame is a framework's function that only relays the question for the main worker."""
     if frame.f_code.co_name in ("get_rank", "new_subgroups", "new_subgroups_by_enumeration"):
         return _is_c10d_frame(frame)
-    return package_of(frame) in framework_table("PACKAGES") and frame.f_code.co_name.startswith(PASSING_ON)
+    return package_of(frame) in add_on().packages and frame.f_code.co_name.startswith(PASSING_ON)
 
 
 def find_caller(depth: int, is_relay: Callable[[FrameType], bool] = lambda _: False) -> FrameType | None:

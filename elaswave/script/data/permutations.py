@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
 
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.state.rng_resharding import restoring
 
 TWIN_SAMPLES = 61
@@ -85,7 +85,7 @@ def first_and_last_of(batches: PermutedBatches) -> list[list[int]]:
 
 def _is_seedable(sampler: Any) -> bool:
     """Return whether a sampler is a framework's subclass of `RandomSampler` that seeds itself by its epoch."""
-    module, name = framework_table("SEEDABLE_SAMPLER")
+    module, name = add_on().seedable_sampler
     return type(sampler) is getattr(sys.modules.get(module), name, None)
 
 

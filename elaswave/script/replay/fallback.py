@@ -21,7 +21,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import ClassVar, NoReturn
 
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.user_code import is_user_code
 from elaswave.core.member import Member
 from elaswave.core.restart import Request
@@ -38,7 +38,7 @@ STARTS_AGAIN = "starts again, to replay in another mode"
 BETWEEN_LOOPS = (
     "elaswave: to reach training loop {number} of its checkpoint, a resumed run passes the script's code between the "
     "earlier loops, and that has failed. Begin at the checkpoint's epoch: "
-    f"`for epoch in range(job.resume_epoch(), epochs):`, with {framework_table('MESSAGES')['job']} as `job`"
+    f"`for epoch in range(job.resume_epoch(), epochs):`, with {add_on().job_names} as `job`"
 )
 CANNOT_RESTART = (
     "elaswave: this has happened in the replay of a resumed run, which can't start again by itself here. "

@@ -4,7 +4,7 @@ import ctypes
 import types
 from functools import cache, partial
 
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.user_code import module_of
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS
 from elaswave.state import rng_resharding
@@ -46,7 +46,7 @@ INERT = (
     *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
 )
 """Name prefixes of the types on whose inner state a training doesn't depend: only the object's identity counts."""
-FRAMEWORKS = (*framework_table("RESTORED_MODULES"), "tqdm.")
+FRAMEWORKS = (*add_on().restored_modules, "tqdm.")
 """Name prefixes of the modules whose objects a framework's integration restores from the state that it keeps."""
 
 

@@ -14,7 +14,7 @@ from itertools import pairwise
 from types import CodeType, FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type
@@ -28,7 +28,7 @@ MACHINERY = (
     *INERT,
     # The job and its adapters restore these.
     *FRAMEWORKS,
-    *(objects.PRODUCT_PREFIX, "torch.", *framework_table("MACHINERY")),
+    *(objects.PRODUCT_PREFIX, "torch.", *add_on().machinery),
     # A replay makes these, and they fill caches when they are read.
     *("datasets.", "fsspec.", "omegaconf.", "argparse.", "pathlib.", "matplotlib."),
     *("contextlib._", "warnings.", "_weakrefset.", "_frozen_importlib", "__future__."),
@@ -101,9 +101,7 @@ def _attributes_set_by(code: CodeType) -> list[str]:
 def _may_train(module: str) -> bool:
     """Return whether a module may run a training loop: it is not Python's, a framework's, or in `MACHINERY`."""
     is_of_python = module.partition(".")[0] in sys.stdlib_module_names
-    return bool(module) and not (
-        is_of_python or f"{module}.".startswith((*MACHINERY, *framework_table("ADAPTED_LOOPS")))
-    )
+    return bool(module) and not (is_of_python or f"{module}.".startswith((*MACHINERY, *add_on().adapted_loops)))
 
 
 @cache

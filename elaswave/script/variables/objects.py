@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.base.plugins import framework_table
+from elaswave.base.plugins import add_on
 from elaswave.base.user_code import PRODUCT, is_of_product, is_user_code, module_of, stack_from
 from elaswave.state import rng_resharding
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
@@ -39,7 +39,7 @@ SCRIPT_VARIABLES = Patch(
 )
 
 PRODUCT_PREFIX = f"{PRODUCT}."
-METRICS_BY_ID = framework_table("METRICS_BY_ID")
+METRICS_BY_ID = add_on().metrics_by_id
 LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
@@ -49,7 +49,7 @@ SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, th
 SYSTEM_RESOURCES += LOCKS
 """Types of operating-system resources. An object that holds one belongs to its process: its numbers are descriptors,
 process ids and positions."""
-DISPLAYS = (*framework_table("DISPLAYS"), "rich.")
+DISPLAYS = (*add_on().displays, "rich.")
 """Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from elaswave.base.device_copies import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
-from elaswave.base.kernels import in_torch
+from elaswave.base.kernels import in_torch, operands
 from elaswave.base.kernels.loops import WeighAll, weigh
 from elaswave.base.splitmix import MASK, mix
 
@@ -93,7 +93,7 @@ class _Launch(NamedTuple):
 
     numbers: list[int]
     min_bytes: list[int]
-    weighing: in_torch.Weighing
+    weighing: operands.Weighing
     factors: np.ndarray
     keys: list[Hashable]
     key_numbers: np.ndarray
@@ -124,7 +124,7 @@ def _launch_for(all_pieces: Sequence[Piece], numbers: list[int], device: torch.d
     pieces = [all_pieces[number] for number in numbers]
     key_numbers = {key: number for number, key in enumerate(dict.fromkeys(piece.key for piece in pieces))}
     ranges_of_blocks = [(piece.position // BLOCK, -(-(piece.position + piece.size) // BLOCK)) for piece in pieces]
-    weighing = in_torch.Weighing(
+    weighing = operands.Weighing(
         dtype=pieces[0].dtype,
         is_widened=is_widened,
         spans=[(piece.first, piece.size, piece.position) for piece in pieces],

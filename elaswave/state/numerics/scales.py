@@ -14,7 +14,7 @@ from typing import Self
 
 import numpy as np
 
-from elaswave.base.kernels.in_torch import FRACTION_BITS
+from elaswave.base.kernels.operands import FRACTION_BITS
 from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
 
 BOUND = 128.0

@@ -15,12 +15,11 @@ from support.private_names import OwnClasses, foreign_names, private_parts
 from elaswave.base import foreign_code, patches
 from elaswave.base.foreign_code import source_digest
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
-from elaswave.base.releases import install_advice, release_of
+from elaswave.base.releases import all_tested, install_advice, newest_tested
 from elaswave.base.tried_sources import TRIAL_VARIABLE
-from elaswave.cli.doctor_script import remember_if_proven
-from elaswave.cli.trial_comparison import Row
 from elaswave.errors import ConfigError
-from elaswave.integrations.catalogue import NEWEST_TESTED, TESTED
+from elaswave.integrations.doctor.comparison import Row
+from elaswave.integrations.doctor.script import remember_if_proven
 from elaswave.integrations.lightning_names import STANDALONE_NAMES
 from elaswave.integrations.trial.probe import _untested_sources_in_use
 
@@ -34,13 +33,12 @@ CHECKED_FOR = {
     **dict.fromkeys(("script/data/streams", "script/data/sharded_stream"), "datasets"),
     "engines/pipeline/": "pipeline",
     "engines/sharded/": "fsdp",
-    "engines/deepspeed/": "deepspeed",
+    **dict.fromkeys(("engines/deepspeed/", "integrations/deepspeed/"), "deepspeed"),
     "integrations/interface/launched": "accelerate",
     "integrations/interface/single_gpu": "cuda",
     "integrations/accelerate": "accelerate accelerator accelerator-tp datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
-    "integrations/legacy/trainer_step_size": "trainer",
     "integrations/trl/": "accelerate trainer trl trl-server",
     "integrations/lightning": "lightning",
     "integrations/sharding/": "fsdp pretrained peft",
@@ -55,14 +53,13 @@ OWN_NAMES |= {"_load_ahead", "_elaswave_origin", "_elaswave_preparation"}
 OWN_NAMES |= {"_before_backward", "_pass", "_round_hooks", "_begin_pass_anew", "_began_s"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
-    "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
     "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
     # of elaswave's own objects
-    "continual/ewc_trainer.py": "_given_job",
+    "integrations/ewc_trainer.py": "_given_job",
     "control/service/node.py": "_index _has_left",
     "engines/pipeline/execution/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
-    "engines/sharded/engine.py": "_weight",
+    "engines/sharded/training.py": "_weight",
     "engines/sharded/gradients/loss_weighting.py": "_weight",
     "engines/sharded/collectives/process_group.py": "_engine",
     "engines/sharded/recovery/single_worker_recheck.py": "_count_of",
@@ -112,7 +109,7 @@ NOT_RELIED_ON = {
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
     "script/variables/kinds.py": (
         "_cython_ _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
-        "_struct _regex _ArrayFunctionDispatcher _pydantic_core"
+        "_struct _regex _ArrayFunctionDispatcher _pydantic_core _csv"
     ),
 }
 SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabric", "lightning.sharded", "trl.server")
@@ -307,12 +304,11 @@ def test_a_name_may_move_to_a_base_and_is_needed_only_for_its_releases_and_class
     assert patch.for_classes({"Trainer"}).problem() is None
 
 
-@pytest.mark.parametrize("package", NEWEST_TESTED)
+@pytest.mark.parametrize("package", newest_tested())
 def test_the_advice_never_leaves_the_installed_release_in_place(package, monkeypatch):
-    newest = NEWEST_TESTED[package]
-    assert release_of(newest) == TESTED[package].newest
+    newest = newest_tested()[package]
     for version, words in (
-        ("99.0", f"'{TESTED[package].requirement(package)}'"),
+        ("99.0", f"'{all_tested()[package].requirement(package)}'"),
         (f"{newest}.post1", f"'{package}=={newest}'"),
         (newest, f"--force-reinstall --no-deps '{package}=={newest}'"),
     ):

@@ -14,11 +14,10 @@ from toolkits.catalog import TOOLKITS
 from torch.distributed.fsdp import fully_shard
 
 import elaswave as ew
-from elaswave.base.releases import PYTHON, TORCH, release_of
+from elaswave.base.releases import PYTHON, TORCH, all_tested, release_of
 from elaswave.cli import preflight
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
-from elaswave.integrations.catalogue import TESTED
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 SHARDED = str(ROOT / "examples/sharded.py")
@@ -33,8 +32,8 @@ def test_pip_accepts_the_releases_that_doctor_does():
     assert TORCH.requirement("torch") in PROJECT["dependencies"]
     assert SpecifierSet(PROJECT["requires-python"]) == SpecifierSet(PYTHON.requirement(""))
     for package in ("transformers", "accelerate", "lightning", "trl", "peft"):
-        assert TESTED[package].requirement(package) in PROJECT["optional-dependencies"][package]
-    assert TESTED["transformers"].requirement("transformers") in PROJECT["optional-dependencies"]["hf"]
+        assert all_tested()[package].requirement(package) in PROJECT["optional-dependencies"][package]
+    assert all_tested()["transformers"].requirement("transformers") in PROJECT["optional-dependencies"]["hf"]
 
 
 def test_no_install_command_asks_an_index_for_elaswave_or_names_an_unknown_extra():

@@ -11,8 +11,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import save_file
 
-from elaswave.cli.trial_runs import TrialRun
-from elaswave.cli.trial_table import checkpoint_row, end_row, kill_of_main, main_worker_row
+from elaswave.integrations.doctor.runs import TrialRun
+from elaswave.integrations.doctor.table import checkpoint_row, end_row, kill_of_main, main_worker_row
 from elaswave.integrations.trial.course import Milestone, Reached, other_host
 from elaswave.integrations.trial.training_lines import lines_after
 from elaswave.integrations.trial.written_files import CheckpointWatch

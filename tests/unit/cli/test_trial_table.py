@@ -5,10 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
-from elaswave.cli.trial_runs import lacks_updates
-from elaswave.cli.trial_table import conclusion, describe_failure, step_to_kill, uncompared_rows, world_size_row
-from elaswave.cli.trial_training import Training, training_of
+from elaswave.cli.watched_job import describe_failure
+from elaswave.integrations.doctor.comparison import Row, Trainings, compared_rows, needs_second_stock_run
+from elaswave.integrations.doctor.runs import lacks_updates
+from elaswave.integrations.doctor.table import conclusion, step_to_kill, uncompared_rows, world_size_row
+from elaswave.integrations.doctor.training import Training, training_of
 from elaswave.integrations.trial.observers import Observation, Subject
 from elaswave.integrations.trial.probe import Measurement
 

@@ -9,9 +9,10 @@ import pytest
 from elaswave.integrations.interface import catching_up, checkpointing, framework_loop, outside_servers, runtime
 
 FOLDER = Path(runtime.__file__).parents[1]
-INTERFACE = ("interface/", "unedited/", "trial/")  # the last two install and observe adapters
+INTERFACE = ("interface/", "unedited/", "trial/", "doctor/")  # the last three install and observe adapters
 OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sharding_options.py")
-OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
+OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py", "trainer/shard_io.py")
+OF_ENGINES += ("ewc_trainer.py",)
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
     "integrations job.Job script.loop.steps.step.Step script.loop.kind launch.worker.arrival",
@@ -21,7 +22,7 @@ MAY_IMPORT = (
     "script.data.rank_data script.data.order.length_of script.data.batches.digest_with_objects",
     "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.fsdp.dtensors.local_slice_of",
-    "engines.sharded.framework_checkpoints.load_unsharded communicator.torch_group.RUNTIME_CONNECT",
+    "communicator.torch_group.RUNTIME_CONNECT",
 )
 """Through none of these but the first does an adapter get at a member, a loop or an engine."""
 INSIDE_OF_JOB = {"member", "engine", "_member", "_loop", "_engine", "_has_begun"}

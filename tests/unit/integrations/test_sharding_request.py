@@ -10,7 +10,7 @@ from support import warm
 from support.lazy import Lazy
 from torch import nn
 
-from elaswave.engines.deepspeed.internals import import_deepspeed
+from elaswave.engines.deepspeed.library import import_deepspeed
 from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.added_attributes import add_attribute
 from elaswave.integrations.sharding.fsdp import read_fsdp

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from elaswave.launch.agent import started_script
-from elaswave.launch.agent.started_script import StartedScript, original_of
+from elaswave.launch.agent.started_script import StartedScript
+from elaswave.launch.worker.script_facts import original_of
 
 SCRIPT = """import sys, traceback, helper
 print("as it was", __name__, __file__ == sys.argv[0], helper.VALUE, sys.argv[1:])

@@ -29,7 +29,7 @@ assert largest[0].isnan() and largest[1] == 1.5
 for dtype in (torch.int8, torch.float64):
     some, table = torch.arange(100).to(dtype), torch.arange(1, 2049) * 3**30
     spans = [(0, 100, 2000), (3, 90, 7)]
-    how = [some, some], in_torch.Weighing(dtype=dtype, spans=spans, table=table, blocks=[table[:2], table[5:6]])
+    how = [some, some], operands.Weighing(dtype=dtype, spans=spans, table=table, blocks=[table[:2], table[5:6]])
     assert torch.equal(in_triton.weigh(*how), in_torch.weigh(*how))
 from elaswave.state import philox, philox_in_triton
 keys = torch.tensor([0, -1, 3**39])

@@ -19,7 +19,8 @@ from elaswave.core import ownership
 from elaswave.core.folder_trial import Finding, judge, marks_to_see
 from elaswave.core.joining import SoloClient
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import export, folders, kept_file, lease, storage, updates
+from elaswave.integrations.interface import updates
+from elaswave.state.checkpoint import export, folders, kept_file, lease, storage
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.lease import RECORDS_FOLDER, Lease, NotOwner, Timing
 from elaswave.state.checkpoint.storage import Abilities

@@ -16,7 +16,8 @@ import torch
 from support.checkpoint_parts import SPANS, part_of
 from support.lazy import Lazy, needs
 
-from elaswave.state.checkpoint import export, folders, kept_file, tensors, updates
+from elaswave.integrations.interface import updates
+from elaswave.state.checkpoint import export, folders, kept_file, tensors
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import read_manifest
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.kernels.in_torch import FRACTION_BITS
+from elaswave.base.kernels.operands import FRACTION_BITS
 from elaswave.state.numerics import scales
 from elaswave.state.numerics.scales import (
     BOUND,

@@ -1,14 +1,14 @@
 """Builds the table rows that say what the runs of `elaswave doctor SCRIPT` have shown about the script (pure)."""
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from elaswave.base.formatting import duration, size
-from elaswave.cli.trial_comparison import Row
-from elaswave.cli.trial_runs import TrialRun, further_failure
-from elaswave.cli.trial_training import Training
+from elaswave.cli.watched_job import describe_failure
+from elaswave.integrations.doctor.comparison import Row
+from elaswave.integrations.doctor.runs import TrialRun, further_failure
+from elaswave.integrations.doctor.training import Training
 from elaswave.integrations.trial.course import STEPS, Kill, Milestone, Reached
 from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.restart_coordinator import AGAIN
@@ -29,17 +29,6 @@ def why_not_elastic(run: TrialRun) -> str:
     lines = (line.partition("elaswave: ")[2] for line in run.output.splitlines())
     reason = next((line for line in lines if any(sign in line for sign in FALLBACK_SIGNS)), "")
     return reason or "no worker has trained in a job; see docs/unedited.md"
-
-
-def describe_failure(problem: str, output: str) -> str:
-    """Describe a run's problem, with the error of the output's first traceback, or else with its last line.
-
-    Later tracebacks follow from the first.
-    """
-    _, has_trace, trace = output.partition("Traceback (most recent call last):\n")
-    lines = [re.sub(r"^\[rank\d+\]: ", "", line) for line in trace.splitlines()]
-    errors = [line for line in lines if re.match(r"[\w.]+(: |$)", line)] if has_trace else output.splitlines()[-1:]
-    return f"it {problem}: {errors[0].strip()}" if errors else f"it {problem}"
 
 
 def world_size_row(stock: Training, workers: int) -> Row:

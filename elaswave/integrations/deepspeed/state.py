@@ -19,8 +19,8 @@ from elaswave.communicator.group import Group
 from elaswave.config import ZeroLayout
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.core.engine import StepResult
-from elaswave.engines.deepspeed.engine import EngineProxy
 from elaswave.errors import ConfigError, CorruptState, Unrecoverable
+from elaswave.integrations.deepspeed.engine import EngineProxy
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero import snapshot_ring
 from elaswave.state.zero.interleaved_layout import Layout, route

@@ -26,10 +26,10 @@ from unittest.mock import patch
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
-from elaswave.cli.trial_comparison import Row
-from elaswave.cli.trial_runs import POLL_S, Trial
-from elaswave.cli.trial_table import describe_failure
+from elaswave.cli.watched_job import POLL_S, describe_failure
 from elaswave.errors import ConfigError
+from elaswave.integrations.doctor.comparison import Row
+from elaswave.integrations.doctor.runs import Trial
 from elaswave.integrations.trial import site_hook
 from elaswave.integrations.trial.toolkit_start import Start
 from elaswave.launch import bootstrap

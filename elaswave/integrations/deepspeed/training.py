@@ -27,10 +27,10 @@ from elaswave.core.member import Member
 from elaswave.core.profile import SINGLE_LAYER
 from elaswave.core.speeds import StragglerDetector
 from elaswave.core.step import exchange_reports, finish_step, record_commit
-from elaswave.engines.deepspeed import checkpoints, engine
 from elaswave.engines.deepspeed.settings import Batch, batch_of, settings_for_ranks
-from elaswave.engines.deepspeed.state import EngineState, layout_of
 from elaswave.errors import Unrecoverable
+from elaswave.integrations.deepspeed import checkpoints, engine
+from elaswave.integrations.deepspeed.state import EngineState, layout_of
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
 from elaswave.run.events import Phase, StepPart
 from elaswave.state.zero.snapshot_ring import with_owners

@@ -10,71 +10,45 @@ import json
 import os
 import re
 import subprocess
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import torch
 
-from elaswave.base.child_process import ChildProcess
 from elaswave.base.clock import Deadline
-from elaswave.base.process_watch import ProcessWatch
-from elaswave.base.processes import kill_session
 from elaswave.base.tried_sources import TRIAL_VARIABLE
-from elaswave.cli.agents import JobSpec, agent_environment, torchrun_words
+from elaswave.cli.agents import agent_environment, torchrun_words
 from elaswave.cli.run import job_variables
-from elaswave.cli.trial_training import Training, training_of
+from elaswave.cli.watched_job import POLL_S, JobRun, WatchedJob, end_processes_with, history_of, start_module
 from elaswave.config.given import SETTINGS_VARIABLE
-from elaswave.control.protocol.secret import variables_on_one_machine
-from elaswave.faults.scenario import FAULTS
+from elaswave.integrations.doctor.training import Training, training_of
 from elaswave.integrations.trial import observers, written_files
 from elaswave.integrations.trial.course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones
 from elaswave.integrations.trial.probe import PLAN_VARIABLE, Measurement, read_measurements
-from elaswave.launch import bootstrap, write_sandbox
+from elaswave.launch import write_sandbox
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.fork_server import ForkServer, can_fork
 from elaswave.launch.agent.program import USES_FORK_SERVER
 from elaswave.launch.agent.worker_process import without_own_settings
-from elaswave.launch.command import Command, program_words
-from elaswave.launch.launch_settings import (
-    CHECKPOINT_VARIABLE_PREFIX,
-    ELASTICITY_VARIABLE,
-    TORCHRUN_MODULE,
-    UNPATCHED,
-    free_port,
-)
-from elaswave.reports.history import History, build_history
+from elaswave.launch.launch_settings import TORCHRUN_MODULE, UNPATCHED, free_port
+from elaswave.reports.history import History
 from elaswave.reports.steps import ledger
 from elaswave.run import run_folder
-from elaswave.run.event_files import Follower
 
-OFFLINE_TRACKERS = {
-    "WANDB_MODE": "disabled",
-    "COMET_MODE": "offline",
-    "COMET_START_ONLINE": "0",
-    "NEPTUNE_MODE": "debug",
-    "CLEARML_OFFLINE_MODE": "1",
-    "SWANLAB_MODE": "disabled",
-}
 KILL = '[[fault]]\nwhat = "kill"\nranks = [{rank}]\nstep = {step}\nphase = "forward"\n'
 ACCUMULATION_MAX = 256  # steps of a job for one of its optimizer; bounds a run whose optimizer is never seen
 AGENT_MODULES = ("torch.distributed.launcher", "elaswave.launch.agent.local_agent", "elaswave.control.service.node")
 SEARCH_SHARE = 0.1  # of the timeout, for the updates between the compared ones and a checkpoint
 GIVEN_UP = re.compile(r"elaswave: (.* is not replaced any more.*)")  # an agent's lines, as is the next
 FAILED = re.compile(r"(rank \d+) \(pid (\d+)\) ended with an error:\n(?:.*\n)*?([\w.]+(?:: .*)?)\n")
-POLL_S = 0.5
-EXIT_S = 60.0  # for the workers of a run, whose GPUs the next run needs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrialRun:
+class TrialRun(JobRun):
     """The result of one trial run: what it has trained, its events and output, and how far it has come."""
 
     training: Training | None  # None without two steps of an optimizer
-    history: History
-    output: str
-    problem: str  # why it has not come to its last step, or to the script's end
     has_ended: bool = False  # the script has come to its end
     milestones: Sequence[Milestone] = ()
     untested_sources: Sequence[str] = ()  # of the frameworks with which it has trained
@@ -83,15 +57,10 @@ class TrialRun:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trial:
+class Trial(WatchedJob):
     """A script to try, with the methods that run its first steps under torchrun and under elaswave."""
 
-    words: Sequence[str]  # the script and its arguments
-    workers: int
-    folder: Path
-    timeout_s: float  # of each run
     earlier_sandboxes: Sequence[Mapping[str, str]] = ()  # each run begins with the files of these
-    server: ForkServer | None = None  # has done the imports of the runs under elaswave
 
     @contextlib.contextmanager
     def with_server(self) -> Iterator["Trial"]:
@@ -113,7 +82,7 @@ class Trial:
                 yield replace(self, server=server, earlier_sandboxes=[sandbox]) if is_ready else self
             finally:
                 server.stop()
-                _end_processes_with(f"{TRIAL_VARIABLE}={self.folder}")
+                end_processes_with(f"{TRIAL_VARIABLE}={self.folder}")
 
     @contextlib.contextmanager
     def sandbox(self, folder: Path) -> Iterator[dict[str, str]]:
@@ -129,11 +98,6 @@ class Trial:
 
     def environment(self) -> dict[str, str]:
         return {**self._variables_for_cpus(), **os.environ, **self._own_variables()}
-
-    def end_processes(self, launcher: subprocess.Popen[bytes]) -> None:
-        """Kill the launcher and all processes that this trial has started, except the fork server."""
-        _end_processes_with(f"{TRIAL_VARIABLE}={self.folder}", None if self.server is None else self.server.pid)
-        ChildProcess(launcher).kill()
 
     def under_torchrun(self, name: str = "torchrun") -> TrialRun:
         """Run the script under plain torchrun.
@@ -164,27 +128,6 @@ class Trial:
         """
         return self._run_job(replace(self._plan("main-killed"), kill=kill), f"--elasticity.min_workers={self.workers}")
 
-    def until(self, name: str, settings: str, is_done: Callable[[History], bool]) -> TrialRun:
-        """Run one of ElasWave's own scripts until `is_done`, with `settings` in place of the user's, and no sandbox."""
-        parent = self.folder / name
-        folder = run_folder.create(parent, "trial", option="--runs")
-        job = self._job_spec(folder, job_variables(folder, spares=0, faults=None) | {SETTINGS_VARIABLE: settings})
-        user_prefixes = CHECKPOINT_VARIABLE_PREFIX, ELASTICITY_VARIABLE, FAULTS
-        environment = {key: value for key, value in agent_environment(job).items() if not key.startswith(user_prefixes)}
-        log = parent / "output.log"
-        launcher = _start(torchrun_words(job, 0), environment, log, None)
-        deadline = Deadline(self.timeout_s)
-        problem = ""
-        try:
-            while not (is_done(history := _history(parent)) or problem):
-                try:
-                    problem = f"has ended with status {launcher.wait(POLL_S)}"
-                except subprocess.TimeoutExpired:
-                    problem = f"has not done its steps within {self.timeout_s:g} s" if deadline.passed() else ""
-        finally:
-            self.end_processes(launcher)
-        return TrialRun(training=None, history=history, output=log.read_text(errors="replace"), problem=problem)
-
     def _plan(self, name: str) -> TrialPlan:
         return TrialPlan(folder=str(self.folder / name), timeout_s=self.timeout_s)
 
@@ -202,25 +145,6 @@ class Trial:
             environment = self._variables_for_cpus() | agent_environment(job)
             return self._run(plan, torchrun_words(job, 0), environment, self.server)
 
-    def _job_spec(self, folder: Path, variables: Mapping[str, str]) -> JobSpec:
-        """Describe a single-node job that runs the trial's script as `elaswave run` would, with this run folder."""
-        program = [*program_words("elaswave", "elaswave"), "run", f"--workers={self.workers}"]
-        return JobSpec(
-            run_id=folder.name,
-            workers=(self.workers,),
-            port=free_port(),
-            log_dir=str(folder / "logs"),
-            started_by=replace(Command.of(program, self.words, os.environ), is_elaswave=True),
-            command=tuple(self.words),
-            environment={**self._own_variables(), **variables},
-        )
-
-    def _own_variables(self) -> dict[str, str]:
-        """Return the variables that mark a trial run's processes for the cleanup, and keep its trackers offline."""
-        variables = {TRIAL_VARIABLE: str(self.folder), bootstrap.PARENT_PID: str(os.getpid())}
-        # The sandbox would take a new folder for the user's secret for a temporary one, and remove it under other jobs.
-        return variables | OFFLINE_TRACKERS | variables_on_one_machine()
-
     def _variables_for_cpus(self) -> dict[str, str]:
         """Return the variables that make frameworks train across processes on CPUs; none with an accelerator.
 
@@ -236,7 +160,7 @@ class Trial:
         """Start torchrun for one trial run, wait until it has done its steps, kill it, and return its measurements."""
         folder = Path(plan.folder)
         log = folder / "output.log"
-        launcher = _start(command, {**environment, PLAN_VARIABLE: json.dumps(asdict(plan))}, log, server)
+        launcher = start_module(command, {**environment, PLAN_VARIABLE: json.dumps(asdict(plan))}, log, server)
         try:
             problem = self._wait(launcher, plan)
             has_ended = launcher.returncode == 0
@@ -245,7 +169,7 @@ class Trial:
         measurements = read_measurements(folder)
         return TrialRun(
             training=training_of(measurements, observers.read_observations(folder), has_ended=has_ended),
-            history=_history(folder),
+            history=history_of(folder),
             output=log.read_text(errors="replace"),
             problem=problem,
             has_ended=has_ended,
@@ -269,7 +193,7 @@ class Trial:
                 return f"has ended with status {status}" if (status := launcher.wait(POLL_S)) else ""
             has_stopped = any(milestone.what in STOPS for milestone in read_milestones(folder))
             if plan.kill is not None:
-                history = _history(folder)
+                history = history_of(folder)
                 has_stopped |= any(commit.step > plan.kill.last_step for commit in history.commits)
                 if has_stopped or further_failure(history, (folder / "output.log").read_text(errors="replace")):
                     return ""
@@ -278,26 +202,12 @@ class Trial:
                 if has_stopped or search.passed():
                     return ""
             elif lacks_updates(
-                committed=len(ledger(_history(folder)).steps),
+                committed=len(ledger(history_of(folder)).steps),
                 measurements=read_measurements(folder),
                 has_framework=any(folder.glob(observers.FILES)),
             ):
                 return ""
         return f"has not done its steps within --timeout {self.timeout_s:g}"
-
-
-def _start(
-    command: Sequence[str], environment: Mapping[str, str], log: Path, server: ForkServer | None
-) -> subprocess.Popen[bytes]:
-    """Start the module and arguments in `command` with their output in `log`, as a fork of `server` if possible."""
-    with log.open("w") as file, open(os.devnull) as nothing:
-        output = file.fileno()
-        if server is not None and (
-            forked := server.fork(["-m", *command], environment, output, output, nothing.fileno())
-        ):
-            return forked
-        words = [sys.executable, "-m", "elaswave.launch.start", *command]
-        return subprocess.Popen(words, env=environment, stdin=nothing, stdout=file, stderr=file, start_new_session=True)
 
 
 def further_failure(history: History, output: str) -> str:
@@ -326,32 +236,7 @@ def lacks_updates(*, committed: int, measurements: Sequence[Measurement], has_fr
     return not _past_compared_updates(measurements) and committed > STEPS * (ACCUMULATION_MAX if has_framework else 1)
 
 
-def _history(folder: Path) -> History:
-    return build_history([*Follower(folder / "latest").poll()])
-
-
 def _datasets_cache() -> str:
     """Return the cache folder of Hugging Face's datasets. It stays writable, so that data are prepared only once."""
     caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return os.environ.get("HF_DATASETS_CACHE") or f"{os.environ.get('HF_HOME') or f'{caches}/huggingface'}/datasets"
-
-
-def _end_processes_with(variable: str, spared_group: int | None = None) -> None:
-    """Kill all processes whose environment has `variable`, a `NAME=value`, and wait for their end.
-
-    That is all that a run has started, in whichever session: a process that outlived the write sandbox would write real
-    files. The process group `spared_group` is left alone.
-    """
-    deadline = Deadline(EXIT_S)
-    processes = {}
-    for path in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            is_of_run = os.fsencode(variable) in (path / "environ").read_bytes().split(b"\0")
-            is_of_run = is_of_run and os.getpgid(int(path.name)) != spared_group
-            if is_of_run and (process := ProcessWatch.open(int(path.name))) is not None:
-                processes[process] = os.getpgid(int(path.name))
-    for group in processes.values():
-        kill_session(group)
-    for process in processes:
-        with process:
-            process.wait(deadline)

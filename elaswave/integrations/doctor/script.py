@@ -36,31 +36,26 @@ and doesn't change the exit status.
 
 import json
 import os
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from torch.utils._pytree import tree_map_only
-
-from elaswave import __version__
 from elaswave.base import tried_sources
 from elaswave.base.formatting import text_table
 from elaswave.base.log import log
-from elaswave.base.redaction import CREDENTIALS, SECRET_LENGTH_MIN, redacted, secret_variables, split_secrets
-from elaswave.base.releases import all_tested, installed
+from elaswave.base.redaction import redacted
 from elaswave.cli import preflight
-from elaswave.cli.trial_command import trial_of_command
-from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
-from elaswave.cli.trial_runs import Trial, TrialRun
-from elaswave.cli.trial_table import (
+from elaswave.cli.doctor_report import REPORT_FILE, lines_to_report, write_report
+from elaswave.cli.watched_job import describe_failure
+from elaswave.integrations.doctor.command import trial_of_command
+from elaswave.integrations.doctor.comparison import Row, Trainings, compared_rows, needs_second_stock_run
+from elaswave.integrations.doctor.runs import Trial, TrialRun
+from elaswave.integrations.doctor.table import (
     checkpoint_row,
     conclusion,
     cost_rows,
-    describe_failure,
     early_kill,
     end_row,
     failure_rows,
@@ -71,20 +66,16 @@ from elaswave.cli.trial_table import (
     why_not_proven,
     world_size_row,
 )
-from elaswave.cli.trial_training import Training
+from elaswave.integrations.doctor.training import Training
 from elaswave.integrations.trial.course import STEPS
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
 
-REPORT_FILE = "report.json"
-ERROR_LINES = 60  # of a run that has failed
-ERROR_START = re.compile(r"Traceback \(most|Native stack of|Fatal Python error")
-
 
 def run_trial(
     typed: Trial, of_machine: Mapping[str, Any], *, is_command: bool, workers: int | None, as_json: bool
-) -> int:
-    """Run all trials of a script, write and print the report, and return the exit status.
+) -> tuple[str, bool]:
+    """Run all trials of a script, write the report, and return the text to print and whether all is well.
 
     Args:
         typed: the trial of the command as the user has typed it.
@@ -116,13 +107,11 @@ def run_trial(
     path = trial.folder / REPORT_FILE
     report = write_report(path, report, [*typed.words, *trial.words], environment)
     if as_json:
-        print(json.dumps(report))
-    else:
-        cells = [(row.what, row.stock, row.ours, row.remark) for row in rows]
-        print(f"\n{text_table(('', 'torchrun', 'elaswave', ''), cells, left=(0, 3))}\n")
-        print(conclusion(rows, short_path(trial.folder)))
-        print(f"to attach to a bug report: {short_path(path)}")
-    return int(not is_ok)
+        return json.dumps(report), is_ok
+    cells = [(row.what, row.stock, row.ours, row.remark) for row in rows]
+    table = text_table(("", "torchrun", "elaswave", ""), cells, left=(0, 3))
+    verdict = conclusion(rows, short_path(trial.folder))
+    return f"\n{table}\n\n{verdict}\nto attach to a bug report: {short_path(path)}", is_ok
 
 
 def remember_if_proven(sources: Sequence[str], rows: Sequence[Row]) -> Row:
@@ -143,18 +132,6 @@ def remember_if_proven(sources: Sequence[str], rows: Sequence[Row]) -> Row:
         remark = f"it has passed, but {folder} can't be written ({error.strerror}); set XDG_STATE_HOME"
         return row("refused", remark, is_problem=True)
     return row("accepted", f"your later jobs on this host are elastic with it; noted in {folder}")
-
-
-def write_report(
-    path: Path, entries: Mapping[str, Any], words: Sequence[str], environment: Mapping[str, str]
-) -> dict[str, Any]:
-    """Write and return a report with these entries and the releases, without the secrets of a command."""
-    packages = sorted({name.split()[0] for name in all_tested()})
-    releases = {"elaswave": __version__, **{package: installed(package) for package in packages}}
-    cleaned = partial(without_secrets, words=words, environment=environment)
-    report = tree_map_only(str, cleaned, {**entries, "releases": releases})
-    path.write_text(json.dumps(report, indent=1) + "\n")
-    return report
 
 
 def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
@@ -245,27 +222,3 @@ def _training_rows(
                 stock_again = second_run.training
         yield from compared_rows(Trainings(stock=stock, ours=elastic, stock_again=stock_again, ours_again=fast))
     yield from cost_rows(stock, elastic, fast)
-
-
-def lines_to_report(run: TrialRun) -> list[str]:
-    """Return the lines of a run's output that go into the report: elaswave's own, and those around an error.
-
-    The rest of what the script prints may be private.
-    """
-    lines = run.output.splitlines()
-    start = next((number for number, line in enumerate(lines) if ERROR_START.search(line)), len(lines))
-    error_line_numbers = {*range(start, start + ERROR_LINES)}
-    if run.problem:
-        error_line_numbers.update(range(len(lines) - ERROR_LINES, len(lines)))
-    return [line for number, line in enumerate(lines) if "elaswave: " in line or number in error_line_numbers]
-
-
-def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:
-    """Mask the values of secret arguments and variables, credentials, and the user's home folder in a text."""
-    values = [*(word.secret for word in split_secrets(words, environment)), *secret_variables(environment)]
-    for value in sorted(values, key=len, reverse=True):
-        if len(value) >= SECRET_LENGTH_MIN:
-            text = text.replace(value, "SECRET")
-    text = CREDENTIALS.sub("SECRET", text)
-    home = os.path.expanduser("~").rstrip("/")  # containers give an unknown user the root folder, or none
-    return text.replace(f"{home}/", "~/") if home else text

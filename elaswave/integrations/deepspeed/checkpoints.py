@@ -20,7 +20,8 @@ from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, find_undamaged
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.core.member import Member
-from elaswave.engines.deepspeed.state import (
+from elaswave.errors import ConfigError
+from elaswave.integrations.deepspeed.state import (
     LayoutSnapshots,
     copy_into_engine,
     layout_from,
@@ -28,7 +29,6 @@ from elaswave.engines.deepspeed.state import (
     scalar_state,
     set_scalars,
 )
-from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import export, folders, storage
 from elaswave.state.checkpoint.export import MODEL_FILE
 from elaswave.state.checkpoint.folders import Outcome, is_whole_archive

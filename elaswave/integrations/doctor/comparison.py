@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
 
-from elaswave.cli.trial_training import Series, Training
+from elaswave.integrations.doctor.training import Series, Training
 from elaswave.integrations.trial.course import STEPS
 from elaswave.integrations.trial.observers import Subject
 

@@ -20,7 +20,7 @@ from elaswave.base.unpickling import restrict_peers
 from elaswave.communicator.dynamic import Communicator
 from elaswave.communicator.process_group import AnyDeviceProcessGroup
 from elaswave.core.member_core import WORLD
-from elaswave.engines.deepspeed.internals import ACCELERATOR_VARIABLE, import_deepspeed
+from elaswave.engines.deepspeed.library import ACCELERATOR_VARIABLE, import_deepspeed
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.state.rng_resharding import key_of

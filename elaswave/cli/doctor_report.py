@@ -1,0 +1,56 @@
+"""The report of `elaswave doctor`, which a user can attach to a bug report: it has no secrets."""
+
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch.utils._pytree import tree_map_only
+
+from elaswave import __version__
+from elaswave.base.redaction import CREDENTIALS, SECRET_LENGTH_MIN, secret_variables, split_secrets
+from elaswave.base.releases import all_tested, installed
+from elaswave.cli.watched_job import JobRun
+
+REPORT_FILE = "report.json"
+ERROR_LINES = 60  # of a run that has failed
+ERROR_START = re.compile(r"Traceback \(most|Native stack of|Fatal Python error")
+
+
+def write_report(
+    path: Path, entries: Mapping[str, Any], words: Sequence[str], environment: Mapping[str, str]
+) -> dict[str, Any]:
+    """Write and return a report with these entries and the releases, without the secrets of a command."""
+    packages = sorted({name.split()[0] for name in all_tested()})
+    releases = {"elaswave": __version__, **{package: installed(package) for package in packages}}
+    cleaned = partial(without_secrets, words=words, environment=environment)
+    report = tree_map_only(str, cleaned, {**entries, "releases": releases})
+    path.write_text(json.dumps(report, indent=1) + "\n")
+    return report
+
+
+def lines_to_report(run: JobRun) -> list[str]:
+    """Return the lines of a run's output that go into the report: elaswave's own, and those around an error.
+
+    The rest of what the script prints may be private.
+    """
+    lines = run.output.splitlines()
+    start = next((number for number, line in enumerate(lines) if ERROR_START.search(line)), len(lines))
+    error_line_numbers = {*range(start, start + ERROR_LINES)}
+    if run.problem:
+        error_line_numbers.update(range(len(lines) - ERROR_LINES, len(lines)))
+    return [line for number, line in enumerate(lines) if "elaswave: " in line or number in error_line_numbers]
+
+
+def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:
+    """Mask the values of secret arguments and variables, credentials, and the user's home folder in a text."""
+    values = [*(word.secret for word in split_secrets(words, environment)), *secret_variables(environment)]
+    for value in sorted(values, key=len, reverse=True):
+        if len(value) >= SECRET_LENGTH_MIN:
+            text = text.replace(value, "SECRET")
+    text = CREDENTIALS.sub("SECRET", text)
+    home = os.path.expanduser("~").rstrip("/")  # containers give an unknown user the root folder, or none
+    return text.replace(f"{home}/", "~/") if home else text
