@@ -11,6 +11,7 @@ from elaswave.state.checkpoint.manifests import read_manifest
 
 @pytest.mark.slow
 def test_a_replacement_goes_on_from_the_counts_of_another_order(starter: Starter, folder: Path):
+    folder.mkdir()
     for number in range(3):
         np.save(folder / f"{number}.npy", np.random.default_rng(number).integers(256, size=4000, dtype=np.uint16))
 
