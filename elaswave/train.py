@@ -62,6 +62,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.core import joining
     from elaswave.engines.pipeline.build import optimizer_maker, schedule_of
     from elaswave.engines.pipeline.data.dataset import split_data
+    from elaswave.engines.pipeline.footprint import check_size
     from elaswave.engines.pipeline.models.build import build_model
     from elaswave.engines.pipeline.models.completion import complete
     from elaswave.engines.pipeline.models.huggingface import check_document_masking
@@ -71,6 +72,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     config = complete(config, current_run_folder())
     with PipelineJob(joining.join(config, recorder=recorder, probe=probe)) as job:
         job.member.checkpoints.keep_last_step()
+        check_size(config, is_on_cpu=job.member.device_kind == "cpu")
         dataset, held_out = split_data(config, _tell_once)
         layers = build_model(config.model, config.training.seed)
         if config.data.document_masking:
