@@ -17,6 +17,7 @@ fails after a training loop, it saves in any case. What is saved depends on the 
 """
 
 import sys
+import time
 import weakref
 from contextlib import suppress
 from functools import partial
@@ -28,12 +29,14 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.ending import leaves_good_state
-from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError, NumericsError
+from elaswave.core.waiting import POLL_S
+from elaswave.errors import ConfigError, DeadlineExceeded, ElasWaveError, LaunchError, NumericsError
 from elaswave.launch.command import short_path
 from elaswave.launch.worker import exit_report
 from elaswave.launch.worker.exit_report import is_refusal, report_of
 from elaswave.launch.worker.status import FALLBACK_STEPS_MAX, this_worker
 from elaswave.run.events import StepPart
+from elaswave.script.variables import losses
 from elaswave.state.checkpoint import kept_file
 from elaswave.state.placeholders import is_sharded
 
@@ -112,7 +115,15 @@ class LateRefusal:
         if has_ended_by_error or (is_refused and not (this_worker.is_unedited and this_worker.may_fall_back)):
             self._is_done = True
             self._remedy = MEND_ERROR if has_ended_by_error else CHANGE_REFUSED
+            if isinstance(error, ConfigError) and error.key == losses.SETTING:
+                self._let_main_worker_begin(folder)
             self._save_last(folder)
+
+    def _let_main_worker_begin(self, folder: Path) -> None:
+        """Wait briefly for the main worker to begin the save: all are refused, and only it may have the variable."""
+        deadline = Deadline(VERDICT_S)
+        while not (self._loop.is_main or deadline.passed() or (folder / REFUSED_FILE).exists()):
+            time.sleep(POLL_S)
 
     def _save_after_error(self, folder: Path, error: BaseException) -> None:
         """Save the state after the script's error, if the job ends with it or may end without repeating that code."""
