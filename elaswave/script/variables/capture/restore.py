@@ -423,7 +423,7 @@ def _named(module: str, name: str) -> Any:
 @lru_cache(maxsize=16)
 def _local_class(module: str, name: str) -> type:
     """Find a class that is defined in a function, by searching all subclasses of `object`."""
-    for kind in heap.with_subclasses([object]):
+    for kind in reversed([*heap.with_subclasses([object])]):  # the newest of that name first
         if name_of_class(kind) == (module, name):
             return kind
     raise NotRestorableError
