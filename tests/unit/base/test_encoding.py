@@ -4,7 +4,7 @@ import codecs
 
 import pytest
 
-from elaswave.base.encoding import decode, read_text
+from elaswave.base.encoding import read_text
 
 TEXT = 'name = "café 日本"\nsteps = 3\n'
 SAVED = {
@@ -26,19 +26,7 @@ def test_a_text_is_the_same_however_it_was_saved(how, tmp_path):
     assert read_text(path) == TEXT
 
 
-def test_an_encoding_that_is_not_certain_is_refused_with_its_place():
-    with pytest.raises(ValueError, match="byte 0xe9 in line 2 is not UTF-8; save the file as UTF-8"):
-        decode("plain\ncafé\n".encode("cp1252"))
-
-
-def test_a_text_may_name_its_encoding_itself():
-    assert decode('<?xml version="1.0" encoding="windows-1251"?>Москва'.encode("cp1251")).endswith("Москва")
-    assert decode("<meta charset=iso-8859-1>10 €".encode("cp1252")).endswith("10 €")
-    with pytest.raises(ValueError, match="byte 0x80"):
-        decode("<meta charset=utf-8>10 €".encode("cp1252"))
-
-
-def test_a_file_that_was_cut_within_a_character_lacks_only_that():
-    assert decode("日本語".encode()[:-1]) == "日本"
-    with pytest.raises(ValueError, match="byte 0xe9"):
-        decode("café".encode("cp1252"))  # looks like the beginning of a character, and is a whole one
+def test_another_encoding_is_refused_with_its_place(tmp_path):
+    (tmp_path / "file").write_bytes("le café noir".encode("cp1252"))
+    with pytest.raises(ValueError, match=r"byte 0xe9 in 'le caf. noir' does not fit .*; save the file as UTF-8"):
+        read_text(tmp_path / "file")

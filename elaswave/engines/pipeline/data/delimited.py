@@ -1,12 +1,14 @@
 """Reads a column of tables such as CSV, as people and spreadsheets save them.
 
 No value is ever taken from another column: rows that don't fit the header are refused by name. Only empty cells to the
-right of the table and empty rows are left out.
+right of the table and empty rows are left out. pandas, and `datasets` on top of it, would shift the columns of a row
+that is too long, and take a letter of a single column's name for the separator.
 """
 
 import csv
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TextIO
 
@@ -15,7 +17,6 @@ from elaswave.errors import ConfigError
 
 SEPARATORS = ",;\t|"  # separators between columns; spreadsheets don't use the comma in countries that write 0,5
 CELL_MAX = 1 << 30
-HEADER_SEARCH_LINES = 20  # first lines in which the header is searched
 INTEGER = re.compile(r"\s*[+-]?\d+\s*")
 NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*")
 MISSING_MARKS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
@@ -32,7 +33,7 @@ class TableColumn:
         column: the column's title, matched without regard to case and outer spaces.
     """
 
-    open: Callable[[], TextIO]
+    open: Callable[[], AbstractContextManager[TextIO]]
     name: str
     column: str
 
@@ -71,26 +72,20 @@ class TableColumn:
     def _find_separator(self) -> tuple[str, bool]:
         """Return the table's separator, and whether spaces follow it.
 
-        The separator is the one with which one of the first lines contains the column's name.
+        The separator is the one with which the first row contains the column's name.
         """
         with self.open() as opened:
-            lines = [opened.readline(CELL_MAX) for _ in range(HEADER_SEARCH_LINES)]
-        filled = [line for line in lines if line.strip(f"{SEPARATORS} \n")]
-        if not filled:
+            first = next((line for line in opened if line.strip(f"{SEPARATORS} \n")), "")
+        if not first:
             raise ConfigError("data.path", self.name, "it has no rows")
-        if _is_separator_hint(filled[0]):
-            return filled[0].strip("\n")[4:5] or SEPARATORS[0], False  # the character after "sep="
-        for line in filled:
-            for separator in SEPARATORS:
-                names = _cells(line, separator)
-                if normalized_name(self.column) not in map(normalized_name, names):
-                    continue
-                if line is not filled[0]:
-                    why = f"the header seems to be in line {lines.index(line) + 1}; delete the lines above it"
-                    raise ConfigError("data.path", self.name, why)
+        if _is_separator_hint(first):
+            return first.strip("\n")[4:5] or SEPARATORS[0], False  # the character after "sep="
+        for separator in SEPARATORS:
+            names = _cells(first, separator)
+            if normalized_name(self.column) in map(normalized_name, names):
                 others = [name for name in names[1:] if name.strip()]
                 return separator, bool(others) and all(name.startswith(" ") for name in others)
-        raise self._no_such_column(_cells(filled[0], max(SEPARATORS, key=filled[0].count)))
+        raise self._no_such_column(_cells(first, max(SEPARATORS, key=first.count)))
 
     def _position_in(self, header: Sequence[str]) -> int:
         """Return the column's index in the header; among names that differ only in case, the exact one wins."""
@@ -106,7 +101,7 @@ class TableColumn:
 
     def _no_such_column(self, header: Sequence[str]) -> ConfigError:
         names = ", ".join(name.strip() for name in header if name.strip())
-        return ConfigError("data.column", self.column, f"use one of {names}")
+        return ConfigError("data.column", self.column, f"use one of {names}; or delete the lines above the header")
 
 
 def contain_token_ids(tables: Sequence[TableColumn]) -> bool:

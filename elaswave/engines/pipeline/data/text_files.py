@@ -4,12 +4,13 @@ import codecs
 import io
 import lzma
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import IO, TextIO
 
-from elaswave.base.encoding import decode, detect
+from elaswave.base.encoding import PROBED_BYTES, codec_of, explain
 from elaswave.base.plugins import import_optional
 from elaswave.config.training import BINARY
 from elaswave.errors import ConfigError
@@ -73,10 +74,10 @@ def wrapper_format(file: Path) -> str:
 
 
 def is_text(file: Path) -> bool:
-    """Return whether a file begins like a text: in another known encoding than UTF-8, or without control characters."""
+    """Return whether a file begins like a text, which has no control characters."""
     with file.open("rb") as opened:
         start = opened.read(SNIFFED_BYTES)
-    return detect(start)[1] != "utf-8" or not any(byte in CONTROLS for byte in start)
+    return set(CONTROLS).isdisjoint(map(ord, start.decode(codec_of(start), "replace")))
 
 
 def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
@@ -97,36 +98,26 @@ def text_parts(file: Path, encoding: str = "") -> Iterator[str]:
         yield from iter(partial(text.read, READ_SIZE), "")
 
 
-def open_text(file: Path, encoding: str = "") -> TextIO:
+@contextmanager
+def open_text(file: Path, encoding: str = "") -> Iterator[TextIO]:
     """Open a file's text, with `\\n` as line ends and without a byte order mark; unpack it if its suffix says so.
 
-    Raises ConfigError if the file is no text, or if its encoding is uncertain.
+    Raises ConfigError if the file is no text, or once a byte is read that does not fit its encoding.
     """
     if file.suffix.lower() not in COMPRESSIONS and (wrapping := wrapper_format(file)):
         raise ConfigError("data.path", str(file), f"is {wrapping}; unpack it, or save its text")
-    try:
-        with _decoding(file, encoding) as text:
-            while text.read(READ_SIZE):
-                pass
-        return _decoding(file, encoding)
-    except (UnicodeError, LookupError):  # the file may declare its encoding; if not, the error below names the line
-        with _open_bytes(file) as opened:
-            content = opened.read()
-    try:
-        return io.StringIO(decode(content, encoding), newline=None)
-    except ValueError as error:
-        why = str(error) if encoding else f"{error}; or name its encoding, such as --data.encoding=cp1252"
-        raise ConfigError("data.path", str(file), why) from error
-
-
-def _decoding(file: Path, encoding: str) -> TextIO:
-    """Open a file as text in the encoding that its byte order mark names, or else in `encoding` or the detected one."""
     with _open_bytes(file) as opened:
-        mark_bytes, detected = detect(opened.read(SNIFFED_BYTES))
-    codec = codecs.lookup(detected if mark_bytes or not encoding else encoding)
-    opened = _open_bytes(file)
-    opened.read(mark_bytes)
-    return io.TextIOWrapper(opened, codec.name)
+        codec = codec_of(opened.read(PROBED_BYTES), encoding)
+    try:
+        codecs.lookup(codec)
+    except LookupError:
+        raise ConfigError("data.encoding", encoding, "is unknown; use a name such as cp1252 or gb18030") from None
+    try:
+        with io.TextIOWrapper(_open_bytes(file), codec) as text:
+            yield text
+    except UnicodeDecodeError as error:
+        why = f"{explain(error)}, or name its encoding, such as --data.encoding=cp1252"
+        raise ConfigError("data.path", str(file), why) from error
 
 
 def _open_bytes(file: Path) -> IO[bytes]:

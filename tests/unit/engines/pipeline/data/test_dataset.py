@@ -66,12 +66,12 @@ def test_bytes_of_a_text_are_the_same_however_it_was_saved(encoding, end, tmp_pa
 def test_an_older_encoding_is_refused_or_named_or_learned_as_it_is(tmp_path):
     text = "Zürich " * 20
     (tmp_path / "a.txt").write_bytes(text.encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"a.txt.*byte 0xfc in line 1 is not UTF-8.*--data.encoding=cp1252"):
+    with pytest.raises(ConfigError, match=r"a.txt.*byte 0xfc in 'Z.rich.*--data.encoding=cp1252"):
         build_dataset(config("text", tmp_path / "a.txt"))
     for encoding, expected in (("cp1252", text.encode()), ("binary", text.encode("cp1252"))):
         data = build_dataset(config("text", tmp_path / "a.txt", encoding=encoding))
         assert bytes(data.sample(0).tolist()) == expected[:9]
-    with pytest.raises(ConfigError, match=r"unknown encoding 'cp-1252'"):
+    with pytest.raises(ConfigError, match=r"data.encoding = 'cp-1252': is unknown"):
         build_dataset(config("text", tmp_path / "a.txt", encoding="cp-1252"))
 
 

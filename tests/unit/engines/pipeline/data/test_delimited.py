@@ -25,7 +25,7 @@ REFUSED = {
     'id,text\n1,"a\nb"\n2\n': r"row 2 \(line 4\) has no value there",
     'id,text\n1,"a\n2,b\n': "line 3: unexpected end of data; put texts in quotes, and double the quotes within",
     'id,text\n1,"a" b\n': "line 2: ',' expected after",
-    "My table\n\nid,text\n1,a\n": "the header seems to be in line 3; delete the lines above it",
+    "My table\n\nid,text\n1,a\n": "use one of My table; or delete the lines above the header",
     "id,label\n1,a\n": "data.column = 'text': use one of id, label",
     "text,text\na,b\n": "2 columns have this name; rename all but one",
     "text\n1.5\nNA\n2\n": "holds numbers",

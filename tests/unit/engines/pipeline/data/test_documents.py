@@ -104,7 +104,6 @@ def test_a_large_text_is_never_held_whole_and_its_progress_is_shown(tmp_path, te
     for module, name, value in ((text_files, "READ_SIZE", 300), (pieces, "PIECE_CHARACTERS", 200)):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr(tokens, "PROGRESS_S", 0.0)
-    monkeypatch.setattr(text_files, "decode", None)
     assert text_of("text", tmp_path / "a.txt") == text + END
     printed = capsys.readouterr().err
     assert "a.txt: 10,501 tokens so far, in file 1 of 1" in printed

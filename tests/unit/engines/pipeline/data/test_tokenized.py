@@ -65,7 +65,7 @@ def test_a_text_is_decoded_when_its_encoding_is_certain_and_refused_when_not(tmp
     (tmp_path / "a.txt").write_bytes(" ".join(TEXTS).encode("utf-16"))
     assert build_dataset(config("text", tmp_path / "a.txt", tokenizer=tokenizer)).sample(0).tolist() == IDS
     (tmp_path / "a.txt").write_bytes("a b\nc é d".encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"a.txt.*line 2 is not UTF-8; save the file as UTF-8"):
+    with pytest.raises(ConfigError, match=r"a.txt.*byte 0xe9 .*; save the file as UTF-8"):
         build_dataset(config("text", tmp_path / "a.txt", tokenizer=tokenizer))
 
 
@@ -112,7 +112,7 @@ def test_a_table_gives_the_same_texts_however_it_was_saved(name, tmp_path):
 
 def test_a_table_in_an_older_encoding_wants_its_name(tmp_path):
     (tmp_path / "rows.csv").write_bytes("text\ncafé\nnaïve\n".encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"rows.csv.*line 2 is not UTF-8.*--data.encoding=cp1252"):
+    with pytest.raises(ConfigError, match=r"rows.csv.*byte 0xe9 .*--data.encoding=cp1252"):
         build_dataset(config("datasets", tmp_path / "rows.csv"))
     data = build_dataset(config("datasets", tmp_path / "rows.csv", encoding="cp1252"))
     assert bytes(data.sample(0).tolist()) == "café\nnaïve\n".encode()[:11]
