@@ -99,7 +99,7 @@ if "BY_CLOCK" not in os.environ:
     hold_back(Admission, "are_all_ready", answer=False)
     hold_back(WorkerViews, "at_boundary", answer=None)
 async_copy.CHUNK_BYTES_MIN = int(os.environ.get("CHUNK_BYTES", "256"))
-around(SnapshotOverlap, "__init__", behind=lambda _, engine: engines.append(engine))
+around(SnapshotOverlap, "__init__", behind=lambda _, engine, *__: engines.append(engine))
 around(SnapshotOverlap, "before_step", before=note_pending)
 around(async_copy.AsyncCopy, "queue", behind=lambda *_: reach("chunk"))
 around(ActiveWorkers, "exchange", before_exchange, lambda _, activity, *__: reach(f"behind-{place_of(activity)}"))

@@ -9,19 +9,17 @@ process.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.callers import is_framework, is_of_group, relays_barrier
+from elaswave.integrations.interface.collectives import Collectives
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.role import Role
+from elaswave.integrations.interface.vantage import Vantage
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.script.assigned import assigned
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
-
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.world import World
 
 
 class Barriers:
@@ -31,11 +29,12 @@ class Barriers:
         count: a number that grows with every barrier.
     """
 
-    def __init__(self, world: "World", role: Role, before: exchange.BeforeTraining) -> None:
+    def __init__(self, world: Vantage, role: Role, collectives: Collectives) -> None:
         """Set up the replacement for the barriers of a script; `before` runs those that precede the first training."""
         self._world = world
         self._role = role
-        self._before = before
+        self._collectives = collectives
+        self._before = collectives.before
         self.count = 0
         self._are_skipped = False  # within `going_first`
         self._is_in_turn = False
@@ -148,7 +147,7 @@ class Barriers:
         After a training, `patience_s` extends the timeout of collectives.
         """
         if self._world.is_in_real_batch:
-            self._world.collectives.gather_in_batch("barrier", None, is_of_script=False)
+            self._collectives.gather_in_batch("barrier", None, is_of_script=False)
         else:
             self.meet_in_batch()
         if not self._world.is_with_others:
@@ -171,7 +170,7 @@ class Barriers:
             or main_tasks.is_alone
         ):
             return False
-        self._world.collectives.exchange_outside("barrier", self._world.rank, None, None)
+        self._collectives.exchange_outside("barrier", self._world.rank, None, None)
         return True
 
     def _barrier(self) -> object:
@@ -179,4 +178,4 @@ class Barriers:
 
         This method's name appears in messages about waiting workers.
         """
-        return exchange.ALL_HAVE_COME if self._world.collectives.has_divided_loop else None
+        return exchange.ALL_HAVE_COME if self._collectives.has_divided_loop else None

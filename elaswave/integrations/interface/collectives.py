@@ -5,7 +5,7 @@ import os
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.utils._pytree import tree_map
@@ -16,6 +16,7 @@ from elaswave.integrations.interface.callers import calling_frame, describe_call
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
+from elaswave.integrations.interface.vantage import Vantage
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.arrival import hidden_variables
@@ -23,9 +24,6 @@ from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.collectives.missing_rank_guard import lacks_batches, lacks_rank
 from elaswave.script.loop.collectives.passes import Combine
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
-
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.world import World
 
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
@@ -50,7 +48,7 @@ class Collectives:
         has_divided_loop: the ranks have divided a loop over a Trainer's loader since the last batch of a training.
     """
 
-    _world: "World"
+    _world: Vantage
     _role: Role
     before: exchange.BeforeTraining
     after: exchange.AfterTraining

@@ -72,6 +72,11 @@ def trackers(job: Job) -> Trackers:
     return loop_of(job).reports.trackers
 
 
+def drop_read_ahead(job: Job) -> None:
+    """Forget the batches that were loaded ahead, so that the next ones are read anew."""
+    loop_of(job).data.batches.close()
+
+
 def leave_loop(job: Job) -> None:
     """Close the loop when the framework has stopped, although the job has offered a further step."""
     loop_of(job).close_left_step()

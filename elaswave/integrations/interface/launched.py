@@ -35,11 +35,10 @@ from elaswave.integrations.interface.exchange import shares_folder_with_main
 from elaswave.integrations.interface.local_ranks import LocalRanks
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL
 from elaswave.integrations.interface.rank_loading import RankLoading
-from elaswave.integrations.interface.rank_tasks import claim_last_task
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.script_evaluations import ScriptEvaluations
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
-from elaswave.integrations.interface.world import World
+from elaswave.integrations.interface.world import World, claim_last_task
 from elaswave.integrations.internals import ACCELERATE_INTERNALS
 from elaswave.integrations.unedited import rank_variables
 from elaswave.job import Job

@@ -7,49 +7,17 @@ it at the script's end, and a warning names the line.
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
 from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded
-from elaswave.integrations.interface.callers import calling_frame, describe_call
-from elaswave.integrations.interface.places import ScriptRegion
-from elaswave.integrations.interface.role import Role
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_worker.main_tasks import main_tasks
-
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.world import World
 
 LAST_HAS_FAILED = (
     "the last rank has failed, so what the script does under {call} may be incomplete; run that part again"
 )
-
-
-def claim_last_task(world: "World", role: Role) -> bool:
-    """Answer `is_last_process`: whether this is the last rank, or the main worker if a rank is missing.
-
-    Where no replacement would redo the work that follows, the call is recorded, so that the user is warned if the last
-    rank fails.
-    """
-    place = world.place
-    if place is ScriptRegion.ALONE or (place is ScriptRegion.OUTSIDE and not world.is_complete):
-        return role.claim_main_task()
-    is_last = world.claim_rank() == world.job_size - 1
-    if not world.is_with_others:
-        return is_last
-    loop = world.loop
-    warning = LAST_HAS_FAILED.format(call=describe_call("is_last_process", calling_frame()))
-    if loop is None and (membership := world.interim_membership) is not None and membership.has_state:
-        last_id = last_worker(membership.worker_ids, membership.successors[0])
-        if has_failed(last_id, membership.client.newest_view):
-            return role.claim_main_task()
-        world.tasks.note([last_id], warning)
-        return last_id == membership.client.worker_id
-    if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.status.is_in_step):
-        world.tasks.note([last_worker(loop.workers.ids, loop.status.main_id)], warning, loop.workers.ids)
-    return is_last
 
 
 def last_worker(worker_ids: Sequence[str], main_id: str) -> str:

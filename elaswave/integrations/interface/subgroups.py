@@ -11,14 +11,11 @@ groups, lets any `new_group` fall back.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.role import Role
-
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.world import World
+from elaswave.integrations.interface.vantage import Vantage
 
 NEEDS_REAL_RANKS = (
     "has only some ranks, so it needs a worker for each rank, and an unsharded model of Accelerate or Fabric",
@@ -34,7 +31,7 @@ class Subgroups:
         has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
     """
 
-    def __init__(self, world: "World", role: Role) -> None:
+    def __init__(self, world: Vantage, role: Role) -> None:
         """Start an empty record of the script's process groups of only some ranks, which prevent shrinking."""
         self._world = world
         self._role = role

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
@@ -26,16 +26,13 @@ from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progres
 from elaswave.integrations.lightning.refusals import refuse_synchronized_statistics
 from elaswave.integrations.lightning.slots import AccumulationSlots
 from elaswave.integrations.lightning.step_ends import keep_steps_whole
-from elaswave.integrations.lightning.steps import StepLoader
+from elaswave.integrations.lightning.steps import FittingStrategy, StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, shadowed
 from elaswave.launch.worker.arrival import has_one_node
 from elaswave.script.loop.kind import SANITY_KEY
 from elaswave.script.variables.undo import Undo
 from elaswave.state.placeholders import is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.integrations.lightning.trainer import TrainerStrategy
 
 ASKED_EARLY = "ask in configure_optimizers, or resume with as many workers"
 AHEAD_OF_CHECK = (
@@ -62,7 +59,7 @@ class Fit:
     Its changes to the Trainer last until the strategy closes `until_teardown`.
     """
 
-    def __init__(self, strategy: "TrainerStrategy", until_teardown: ExitStack) -> None:
+    def __init__(self, strategy: FittingStrategy, until_teardown: ExitStack) -> None:
         """Prepare to run `Trainer.fit` in the elastic job; closing `until_teardown` restores the Trainer."""
         self._strategy = strategy
         self._until_teardown = until_teardown

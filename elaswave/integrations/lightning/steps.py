@@ -3,22 +3,21 @@
 import copy
 from collections.abc import Iterator
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch.utils.data import DataLoader
 
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import checkpointing
+from elaswave.integrations.interface import checkpointing, framework_loop
+from elaswave.integrations.interface.own_loaders import LoaderHook
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
-from elaswave.job import loop_of
+from elaswave.integrations.lightning.ranks import ValidationByRanks
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.steps.step import Step
-
-if TYPE_CHECKING:
-    from elaswave.integrations.lightning.trainer import TrainerStrategy
 
 STREAM_EPOCH_KEY = "stream_epoch"  # in a checkpoint
 
@@ -30,10 +29,33 @@ class _EpochIterator(chain):
         return iter, ((),)
 
 
+class FittingStrategy(Protocol):
+    """What a fit and its loader need of the strategy that has made them."""
+
+    job: Any
+    slots: Any
+    workers: int
+    is_sharded: bool
+    loader_hook: LoaderHook | None
+    by_ranks: ValidationByRanks
+
+    @property
+    def trainer(self) -> Any: ...
+    @property
+    def runtime(self) -> Runtime: ...
+    @property
+    def optimizers(self) -> list[Any]: ...
+    @property
+    def lr_scheduler_configs(self) -> list[Any]: ...
+    @property
+    def precision_plugin(self) -> Any: ...
+    def end_epoch(self) -> None: ...
+
+
 class StepLoader:
     """The training loader that a Trainer sees: a batch for each of a step's `AccumulationSlots`, epoch by epoch."""
 
-    def __init__(self, strategy: "TrainerStrategy", given: Any) -> None:
+    def __init__(self, strategy: FittingStrategy, given: Any) -> None:
         """Choose the loader that the job reads, given the script's training loader, and work out an epoch's length."""
         self._of_rank = of_present_rank(strategy.trainer, given)
         hook = strategy.loader_hook
@@ -69,7 +91,7 @@ class StepLoader:
         self._progress = progress
         self._first_step = next(steps, None)
         if self._has_stored_epoch and self._first_step is not None and not self._first_step.batches.start:
-            loop_of(self._strategy.job).data.batches.close()  # it has read ahead of the hooks that begin this epoch
+            framework_loop.drop_read_ahead(self._strategy.job)  # it has read ahead of the hooks that begin this epoch
 
     def __iter__(self) -> Iterator[Any]:
         return _EpochIterator(self._batches_of_epoch())

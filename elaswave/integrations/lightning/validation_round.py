@@ -38,7 +38,7 @@ from torch import nn
 from elaswave.errors import LaunchError, NotElastic
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import role, world
-from elaswave.integrations.interface.world import ImitatedRank
+from elaswave.integrations.interface.places import ImitatedRank
 from elaswave.integrations.lightning.hook_checks import is_of_lightning, write_mark
 from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.package import _set_sampler_epoch

@@ -5,7 +5,7 @@ import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -31,9 +31,6 @@ from elaswave.script.kept import clear_gradients
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above
-
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.loops.prepared_loader import Loader
 
 Epoch = Generator[Any, None, None]
 
@@ -88,8 +85,6 @@ class BatchwiseTraining:
         self.accumulate = accumulate
         self.group_size = group_size
         self.is_resumed = False
-        self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
-        self.unused_loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
         self._backward_name = backward_name
         self._checks = LoopChecks(self, backward_name)
         self._epoch_limit = epoch_limit

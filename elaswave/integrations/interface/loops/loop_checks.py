@@ -4,21 +4,20 @@ import math
 import os
 import weakref
 from types import CodeType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
+from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.worker.status import this_worker
 from elaswave.script.loop.steps.step import Step
 from elaswave.script.variables.objects import frames_above, is_of_script
-
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 
 LET_ACCUMULATE = (
     "Call step() after every {backward}, and let the framework accumulate: see docs/accelerate.md and docs/lightning.md"
@@ -62,12 +61,32 @@ def check_script_state(job: Job | None, *, is_sharded: bool) -> None:
         raise ConfigError("elasticity.script_state", "off", why)
 
 
+class Rounds(Protocol):
+    """What the checks and the position read of a `BatchwiseTraining`, which explains these names."""
+
+    job: Job
+    accumulate: int
+    is_resumed: bool
+    is_training: bool
+    present_round: int
+    splits_batches: bool
+    reading: RankReading
+    loader_epochs: LoaderEpochs
+
+    @property
+    def data_ranks(self) -> int: ...
+    @property
+    def is_in_last_round(self) -> bool: ...
+    @property
+    def can_carry_gradients(self) -> bool: ...
+
+
 class LoopChecks:
     """Checks the script's training loops as they run. `backward_name` names its backward call in messages."""
 
-    def __init__(self, training: "BatchwiseTraining", backward_name: str) -> None:
+    def __init__(self, training: Rounds, backward_name: str) -> None:
         """Set up the checks that refuse a training loop which would train differently in an elastic job."""
-        self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
+        self._training: Rounds = weakref.proxy(training)  # a cycle would keep its models in memory
         self._backward_name = backward_name
         self._place_of_backward = list[Any]()  # the script's call stack at the step's first backward call
         self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it

@@ -30,6 +30,8 @@ from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.job import loop_of
 from elaswave.script.variables.objects import frames_above, is_of_script
+from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 EARLY_LENGTH = (
     "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
@@ -49,6 +51,9 @@ def _place_that_uses_length() -> str:
     if "len" not in frame.f_code.co_names or formats_result(frame.f_code, frame.f_lasti):  # `list` asks, too
         return ""
     return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+_unused_loaders = WeakKeyDictionary[BatchwiseTraining, WeakSet["Loader"]]()
+"""The prepared loaders of each training over which the script has not looped yet."""
 
 
 class Loader:
@@ -91,8 +96,7 @@ class Loader:
         self._outputs: SharedOutputs | None = None  # while it evaluates
         self._share: tuple[int, Share] | None = None  # a rank, and its part of an evaluation
         self.early_lengths = dict[int, str]()  # each result of `len` before the first loop, and the line that asked
-        training.loaders.add(self)
-        training.unused_loaders.add(self)
+        _unused_loaders.setdefault(training, WeakSet()).add(self)
 
     def __len__(self) -> int:
         """Return how many batches a loop gets. That is exact once the script has shown what the loader is for."""
@@ -102,7 +106,7 @@ class Loader:
             return max(0, len(self.share_of(world.rank)) - self._skipped)
         length = self._length(evaluates=evaluates)
         is_of_share = evaluates and self._stage is not None
-        if self in self._training.unused_loaders and not is_of_share and (place := _place_that_uses_length()):
+        if self in _unused_loaders[self._training] and not is_of_share and (place := _place_that_uses_length()):
             self.early_lengths.setdefault(length, place)
         return length
 
@@ -218,7 +222,7 @@ class Loader:
         If this loader trains, the unused ones are checked as evaluation loaders. When their use is certain, it is too
         late to fall back.
         """
-        unused = self._training.unused_loaders
+        unused = _unused_loaders[self._training]
         aliases = [other for other in unused if other.loader is self.loader]  # see `skipping`
         unused.difference_update(aliases)
         for alias in aliases:
@@ -254,7 +258,7 @@ class Loader:
         self._evaluates = not is_for_training
         if self._evaluates:
             training.enter_for_evaluation(self.loader)
-        if self in training.unused_loaders:
+        if self in _unused_loaders[training]:
             self._begin_first_loop()
         self._has_trained |= not self._evaluates
         self.share = None

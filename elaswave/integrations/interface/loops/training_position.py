@@ -1,29 +1,26 @@
 """The position of a training of Accelerate or Fabric, which the framework's checkpoints save and resume."""
 
 import weakref
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch.utils.data import DataLoader
 
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.integrations.interface import checkpointing
 from elaswave.integrations.interface.launched import role
-from elaswave.integrations.interface.loops.loop_checks import LoopChecks
+from elaswave.integrations.interface.loops.loop_checks import LoopChecks, Rounds
 from elaswave.job import loop_of
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
 from elaswave.state.checkpoint import migrate
 
-if TYPE_CHECKING:
-    from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
-
 
 class TrainingPosition:
     """Counts the epochs of a `BatchwiseTraining`, and decides at which batch the next one begins."""
 
-    def __init__(self, training: "BatchwiseTraining", checks: LoopChecks, fallback_seed: int) -> None:
+    def __init__(self, training: Rounds, checks: LoopChecks, fallback_seed: int) -> None:
         """Start at the first epoch, until a checkpoint is resumed."""
-        self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
+        self._training: Rounds = weakref.proxy(training)  # a cycle would keep its models in memory
         self._checks = checks
         self._fallback_seed = fallback_seed
         self._epochs_begun = 0
