@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from elaswave.errors import ElasWaveError, PeerLost
     from elaswave.job import Job, join
 
-__version__ = "0.6.0"
+__version__: str = import_module("elaswave.base.version").VERSION
 
 _HOMES = {
     "Attempt": ("elaswave.engines.pipeline.handles", "Attempt"),

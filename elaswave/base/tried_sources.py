@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from elaswave import __version__
+from elaswave.base.version import VERSION
 
 TRIAL_VARIABLE = "ELASWAVE_TRIAL_FOLDER"  # marks the doctor's processes, as forks show their server's variables
 
@@ -21,7 +21,7 @@ def folder() -> Path:
     """Return the folder with the files. As the XDG rules demand, a relative `XDG_STATE_HOME` is ignored."""
     chosen = os.environ.get("XDG_STATE_HOME", "")
     states = chosen if os.path.isabs(chosen) else os.path.expanduser("~/.local/state")
-    return Path(states, "elaswave", "tried", __version__)
+    return Path(states, "elaswave", "tried", VERSION)
 
 
 def has_passed(source: str) -> bool:

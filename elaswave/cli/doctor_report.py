@@ -10,9 +10,9 @@ from typing import Any
 
 from torch.utils._pytree import tree_map_only
 
-from elaswave import __version__
 from elaswave.base.redaction import CREDENTIALS, SECRET_LENGTH_MIN, secret_variables, split_secrets
 from elaswave.base.releases import all_tested, installed
+from elaswave.base.version import VERSION
 from elaswave.cli.watched_job import JobRun
 
 REPORT_FILE = "report.json"
@@ -25,7 +25,7 @@ def write_report(
 ) -> dict[str, Any]:
     """Write and return a report with these entries and the releases, without the secrets of a command."""
     packages = sorted({name.split()[0] for name in all_tested()})
-    releases = {"elaswave": __version__, **{package: installed(package) for package in packages}}
+    releases = {"elaswave": VERSION, **{package: installed(package) for package in packages}}
     cleaned = partial(without_secrets, words=words, environment=environment)
     report = tree_map_only(str, cleaned, {**entries, "releases": releases})
     path.write_text(json.dumps(report, indent=1) + "\n")

@@ -94,7 +94,7 @@ FRAMEWORKS = {  # in elaswave.integrations: heading -> module, and the name in i
     "Accelerator": ("accelerate/__init__", "Accelerator"),
     "Lightning": ("lightning/__init__", ""),
     "DeepSpeed engine": ("deepspeed/elastic", "join"),
-    "DeepSpeed pipeline": ("deepspeed/pipeline", "Pipeline"),
+    "DeepSpeed pipeline": ("../engines/deepspeed/pipeline", "Pipeline"),
 }
 
 

@@ -22,13 +22,11 @@ from elaswave.integrations.interface.barriers import Barriers
 from elaswave.integrations.interface.callers import calling_frame, describe_call
 from elaswave.integrations.interface.collectives import Collectives
 from elaswave.integrations.interface.places import ScriptRegion
+from elaswave.integrations.interface.rank_tasks import LAST_HAS_FAILED, has_failed, last_worker
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.subgroups import Subgroups
 from elaswave.integrations.interface.vantage import Vantage
 from elaswave.launch.worker import successor
-from elaswave.integrations.interface.rank_tasks import LAST_HAS_FAILED
-from elaswave.integrations.interface.rank_tasks import last_worker
-from elaswave.integrations.interface.rank_tasks import has_failed
 
 
 class World(Vantage):

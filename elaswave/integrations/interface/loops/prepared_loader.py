@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext
 from itertools import islice
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -30,8 +31,6 @@ from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.integrations.interface.places import ScriptRegion
 from elaswave.job import loop_of
 from elaswave.script.variables.objects import frames_above, is_of_script
-from weakref import WeakSet
-from weakref import WeakKeyDictionary
 
 EARLY_LENGTH = (
     "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
@@ -52,7 +51,8 @@ def _place_that_uses_length() -> str:
         return ""
     return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
-_unused_loaders = WeakKeyDictionary[BatchwiseTraining, WeakSet["Loader"]]()
+
+_unused_loaders: "WeakKeyDictionary[BatchwiseTraining, WeakSet[Loader]]" = WeakKeyDictionary()
 """The prepared loaders of each training over which the script has not looped yet."""
 
 
