@@ -87,7 +87,6 @@ def _let_triton_end_quietly() -> None:
 if os.environ.keys().isdisjoint({"CUBLAS_WORKSPACE_CONFIG", "ELASWAVE_UNPATCHED"}):
     # torch reads it at a process's first matrix product only
     os.environ.update(CUBLAS_WORKSPACE_CONFIG=":4096:8", ELASWAVE_HAS_SET_WORKSPACE="1")
-import_module("elaswave.base.plugins").keep_old_names()
 if "ELASWAVE_NODE_SOCKET" in os.environ:  # in a worker: report errors of the script to the agent from here on
     import_module("elaswave.launch.worker.exit_report").install()
     if "ELASWAVE_UNPATCHED" not in os.environ:

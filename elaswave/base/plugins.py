@@ -1,19 +1,13 @@
-"""Finds by name what higher layers add: the parts that a config names, and the facts about frameworks.
-
-It also finds modules under the names that they had in earlier releases.
-"""
+"""Finds by name what higher layers add: the parts that a config names, and the facts about frameworks."""
 
 import importlib
 import importlib.util
 import inspect
-import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
-from importlib.abc import InspectLoader, Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
-from types import CodeType, ModuleType
+from types import ModuleType
 from typing import Any, TypeVar
 
 from elaswave.base.add_on import AddOn
@@ -133,85 +127,3 @@ def _describe_import_error(error: Exception) -> str:
     kind = "" if isinstance(error, ImportError) else f"{type(error).__name__}: "
     where = "" if "importlib" in frame.filename else f" ({frame.filename}, line {frame.lineno})"
     return f"{kind}{error}{where}"
-
-
-# Old names of modules, which configs, pickles and scripts of earlier releases use. Importing one returns the module
-# itself, not a copy.
-
-MOVED: Mapping[str, str] = {
-    "elaswave.bench": "elaswave.lab.bench",
-    "elaswave.coordination": "elaswave.launch",
-    "elaswave.data": "elaswave.engines.pipeline.data",
-    "elaswave.dvfs": "elaswave.engines.pipeline.dvfs",
-    "elaswave.engines.layers": "elaswave.engines.pipeline",
-    "elaswave.engines.layers.pipeline": "elaswave.engines.pipeline.execution",
-    "elaswave.engines.layers.pipeline.mirror": "elaswave.engines.pipeline.execution.script_parameters",
-    "elaswave.events": "elaswave.run.events",
-    "elaswave.lab.bench.accelerator_parts": "elaswave.lab.bench.parts.accelerator_checks",
-    "elaswave.lab.bench.forked": "elaswave.lab.bench.harness.forked",
-    "elaswave.lab.bench.learning": "elaswave.lab.bench",
-    "elaswave.lab.bench.learning.restyling_job": "elaswave.lab.bench.styles",
-    "elaswave.lab.bench.paced": "elaswave.lab.bench.workloads.fixed_time_layers",
-    "elaswave.lab.continual": "elaswave.continual",
-    "elaswave.lab.optim": "elaswave.continual",
-    "elaswave.lab.optim.fields": "elaswave.continual.binary",
-    "elaswave.launch.unedited.frameworks": "elaswave.integrations.unedited.frameworks",
-    "elaswave.models": "elaswave.engines.pipeline.models",
-    "elaswave.models.binary": "elaswave.lab.images",
-    "elaswave.models.dropout": "elaswave.engines.pipeline.models.transformer",
-    "elaswave.models.mixer": "elaswave.lab.images",
-    "elaswave.models.perceptron": "elaswave.lab.images",
-    "elaswave.monitor": "elaswave.reports",
-    "elaswave.optim": "elaswave.state.zero",
-    "elaswave.optim.classp": "elaswave.continual.classp",
-    "elaswave.optim.elastic": "elaswave.continual.ewc",
-    "elaswave.optim.fields": "elaswave.continual.binary",
-    "elaswave.planner": "elaswave.engines.pipeline.planner",
-    "elaswave.rng": "elaswave.state.rng_resharding",
-    "elaswave.run.monitor": "elaswave.reports",
-    "elaswave.runtime": "elaswave.engines.pipeline",
-    "elaswave.state.rng": "elaswave.state.rng_resharding",
-}
-
-
-def keep_old_names() -> None:
-    """Install the import hook that makes moved modules importable under their old names."""
-    if not any(isinstance(finder, _MovedModuleFinder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _MovedModuleFinder())  # first, as the old folder may still exist with its __pycache__
-
-
-def new_name(name: str) -> str | None:
-    """Return the present name of a module that has moved, alone or with its package; None if it hasn't moved."""
-    package = name
-    rest = ""
-    while package:
-        if package in MOVED:
-            return MOVED[package] + rest
-        package, dot, last = package.rpartition(".")
-        rest = f"{dot}{last}{rest}"
-    return None
-
-
-class _MovedModuleFinder(MetaPathFinder):
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        """Return a spec that imports a moved module when its old name is asked for; None for any other name."""
-        name = new_name(fullname) if fullname.startswith("elaswave.") else None
-        spec = name and importlib.util.find_spec(name)
-        if not name or not spec:
-            return None
-        return ModuleSpec(fullname, _MovedModuleLoader(name), is_package=spec.submodule_search_locations is not None)
-
-
-class _MovedModuleLoader(Loader):
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(self._name)  # which `import` returns
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        """Return the code of the module under its new name, so that `python -m` works with the old name."""
-        spec = importlib.util.find_spec(self._name)
-        return spec.loader.get_code(self._name) if spec and isinstance(spec.loader, InspectLoader) else None

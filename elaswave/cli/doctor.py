@@ -52,7 +52,6 @@ SHARED_BYTES_MIN = 256 << 20
 LOCKED_BYTES_MIN = 1 << 30
 FREE_SHARE = 0.9  # of an accelerator's memory; if less is free, another process uses it
 SPACE_BYTES_MIN = 256 << 20
-REBUILD = "install gcc, then run `pip install .` in ElasWave's clone again"
 CUDA_PATCHES = ("cuda-internals", "gpu-gate", "nccl-backstop")  # other builds of torch lack their targets
 WITHOUT_NCCL = "or accept far slower steps with ELASWAVE_SETTINGS=--elasticity.collectives=links"
 TRIAL_TIMEOUT_S = 1800
@@ -148,10 +147,7 @@ def _software(machine: Machine) -> Iterator[Finding]:
     yield _failure_if("torchrun plug-in", problem, remedy, "--rdzv-backend=elaswave")
     remedy = "nothing to do: every worker gets a supervisor process instead"
     yield _warning_if("torchrun's agent", "; ".join(machine.missing_torch_names), remedy, "restarts single workers")
-    remedy = f"{REBUILD}; until then numpy gives identical results, but slower"
-    yield _warning_if("inner loops", "" if machine.has_compiled_loops else "not compiled", remedy, "compiled")
-    remedy = f"{REBUILD}; until then there is no standby, and a replacement may overwrite files"
-    yield _warning_if("write sandbox", "" if machine.has_write_sandbox else "not compiled", remedy, "compiled")
+    yield _failure_if("C libraries", machine.libraries_problem, "install ElasWave again", "compiled")
     for name, is_available in (("gloo", machine.has_gloo), ("NCCL", machine.has_nccl)):
         state = (
             f"available for elasticity.collectives = {name.lower()!r}"

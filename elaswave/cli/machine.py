@@ -24,6 +24,7 @@ from elaswave.config import Config
 from elaswave.control.protocol.messages import Address
 from elaswave.control.protocol.secret import secret_problem
 from elaswave.control.service import tcp
+from elaswave.errors import ElasWaveError
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.state.checkpoint.folders import parse_path
 from elaswave.state.checkpoint.storage import Abilities, nearest_existing, try_folder
@@ -80,10 +81,7 @@ class Machine:
     loads: tuple[tuple[int, int | None], ...] = ()  # free memory of each, and its utilization in percent
     gpu_problem: str = ""  # why torch does not find the GPU that is there
     kernels_problem: str = ""  # why sums and digests on the accelerator are slower than possible
-    has_write_sandbox: bool = _fact(lambda: load(SEAL) is not None)
-    has_compiled_loops: bool = _fact(
-        lambda: load(LOOPS) is not None and load(SCHEDULING) is not None
-    )  # the inner loops
+    libraries_problem: str = _fact(lambda: _libraries_problem())  # why the package's C libraries can't be loaded
     handlers: tuple[str, ...] = _fact(lambda: tuple(sorted(entry.name for entry in entry_points(group=HANDLERS))))
     """Names of the rendezvous back ends that torchrun finds."""
     has_pidfd: bool = _fact(lambda: not _error_of(lambda: os.close(linux.pidfd_open(os.getpid()))))
@@ -212,6 +210,15 @@ def _problem_of_seed(seed: Address) -> str:
         return NOBODY_LISTENS
     except OSError as error:
         return f"no answer ({error.strerror or error}): the host is down, or a firewall drops the packets"
+    return ""
+
+
+def _libraries_problem() -> str:
+    try:
+        for library in (LOOPS, SCHEDULING, SEAL):
+            load(library)
+    except (ElasWaveError, OSError) as error:
+        return str(error)
     return ""
 
 

@@ -3,16 +3,7 @@
 # ruff: noqa: F401  these are the names for others
 
 from elaswave.config.elasticity import Collectives, Elasticity, ScriptState, Transport
-from elaswave.config.layers import (
-    Dvfs,
-    DvfsBackend,
-    Parallelism,
-    PolicyName,
-    Schedule,
-    Snapshot,
-    SnapshotMode,
-    ZeroLayout,
-)
+from elaswave.config.layers import Dvfs, DvfsBackend, Parallelism, PolicyName, Schedule, Snapshot, ZeroLayout
 from elaswave.config.loading import check_file, check_paths, from_mapping, load, load_command, read_toml, settings_in
 from elaswave.config.schema import Config
 from elaswave.config.training import (

@@ -56,7 +56,7 @@ class Elasticity(Section):
     wait_for_workers_s: Seconds = 120.0
     """How long a paused or starting job waits for missing workers. Time in which all of them run, but have not reached
     the first step, counts towards `start_timeout_s` instead."""
-    rejoin_timeout_s: Annotated[Seconds, Field(repr=False)] = 1800.0
+    rejoin_timeout_s: Seconds = 1800.0
     """How long a partitioned node keeps trying to rejoin its job."""
     heartbeat_s: Seconds = 0.2
     """Interval between heartbeats."""
@@ -67,7 +67,7 @@ class Elasticity(Section):
     duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/troubleshooting.md."""
     hang_s: Seconds = 10.0
     """Lower bound of the time limit that `hang_factor` gives; capped at three quarters of `collective_timeout_s`."""
-    on_hang: Annotated[Literal["auto", "replace", "warn"], Field(repr=False)] = "auto"
+    on_hang: Literal["auto", "replace", "warn"] = "auto"
     """What follows when a worker [hangs](troubleshooting.md#hangs), after its stacks were saved: `replace` it, or only
     `warn`. `auto` replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
     tries: Count = 20
@@ -80,19 +80,19 @@ class Elasticity(Section):
     leave_timeout_s: Seconds = 20.0
     """How long a stop or planned leave may take before the worker is killed. It [gets
     more](checkpoints.md#time-to-save) if `notice_s` is longer, or if steps and checkpoints need it."""
-    notice_s: Annotated[float, Field(ge=0, le=86_400, repr=False)] = 0.0
+    notice_s: Annotated[float, Field(ge=0, le=86_400)] = 0.0
     """How long the scheduler waits between its signal and SIGKILL. The job warns if a step and a checkpoint take
     longer. 0: unknown, or the notice of `spot_cloud`."""
-    leave_status: Annotated[int, Field(ge=0, le=255, repr=False)] = 0
+    leave_status: Annotated[int, Field(ge=0, le=255)] = 0
     """Exit status of an agent whose node leaves a job that continues. A Kubernetes Job treats 0 as success and starts
     no replacement pod."""
-    stop_together: Annotated[bool, Field(repr=False)] = False
+    stop_together: bool = False
     """A signal or notice to one node stops the whole job, which saves its step: for schedulers that start all nodes
     again when one fails. Otherwise only that node leaves."""
-    spot_cloud: Annotated[Literal["", "aws", "gcp", "azure"], Field(repr=False)] = ""
+    spot_cloud: Literal["", "aws", "gcp", "azure"] = ""
     """`aws`, `gcp` or `azure`: every second, ask this cloud whether it is about to take the machine back, and treat
     that like SIGTERM. Empty: ask nobody."""
-    metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$", repr=False)] = "http://169.254.169.254"
+    metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$")] = "http://169.254.169.254"
     """URL of the metadata service of `spot_cloud`."""
     young_s: Annotated[float, Field(ge=0)] = 30.0
     """Crash-loop backoff: after four workers in a row fail within this time of joining, the next replacement is delayed
@@ -103,10 +103,10 @@ class Elasticity(Section):
     """Hot standby processes per node. Each has its own model and data set."""
     transport: Transport = Transport.AUTO
     """The built-in transport: `auto`, `shm` (shared memory) or `tcp`."""
-    collectives: Annotated[Collectives, Field(repr=False)] = Collectives.AUTO  # see `Data.encoding`
+    collectives: Collectives = Collectives.AUTO
     """Collective backend: `links` (the built-in transport), `nccl` or `gloo`; `auto`: `nccl` if each worker has its own
     GPU, or else `links`. Results are bitwise identical. See [when to choose gloo](devices.md#when-to-choose-gloo)."""
-    script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
+    script_state: ScriptState = ScriptState.SHARE
     """How new workers and resumed runs get the script's variables. `share` [replays](replacements.md#new-workers) the
     steps that changed more than values, and sends what differs. `replay` runs all steps. `name` runs all, and only
     reports differences. `off` neither replays nor compares. `explicit` also
@@ -115,10 +115,10 @@ class Elasticity(Section):
     rank_stand_ins: bool = False
     """Let another rank's value [stand in](replacements.md#results-that-affect-the-training) for a missing one in the
     collectives of a framework's script, whose results are then inexact. Otherwise such a job saves and ends."""
-    may_lose: Annotated[tuple[str, ...], Field(repr=False)] = ()
+    may_lose: tuple[str, ...] = ()
     """Variables and buffers that the training doesn't need, as a refusal names them; `*` is all. Any other one that
     [a failure would lose](limits.md#variables-that-a-failure-would-lose) ends the job when it is first seen."""
-    recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
+    recheck: Annotated[float, Field(ge=0, le=1)] = 0.01
     """Share of batches that a second worker recomputes, to detect [silent data
     corruption](guarantees.md#silent-data-corruption). Unless you set it, it applies only on CPUs, with several
     workers and exact numerics, and not to a framework's unedited script that has a worker for each rank. There and

@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
-from elaswave.base.plugins import new_name
 from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
@@ -34,7 +33,7 @@ from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.launch.worker import sandbox_hooks
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, parent_of_runs, utc_stamp
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, migrate
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, changed_code, read_manifest
@@ -417,7 +416,7 @@ def changed_settings(member: MemberCore, manifest: Manifest, settings: Mapping[s
     return tuple(
         f"{name} = {value}, this run has {present[name]}"
         for name, value in stored.items()
-        if name in present and present[name] not in (value, new_name(value))  # an optimizer's class may have moved
+        if name in present and present[name] not in (value, migrate.new_name(value))  # its class may have moved
     )
 
 
@@ -436,7 +435,7 @@ def why_other_training(member: MemberCore, manifest: Manifest, settings: Mapping
     """Return why a checkpoint belongs to another training; empty if it doesn't. See `changed_settings`."""
     if not same_model:
         return "of another model"
-    if manifest.corpus and manifest.corpus != member.data_identity:
+    if manifest.corpus and not manifest.has_data(member.data_identity, member.config):
         return "with other data"
     return "; ".join(changed_settings(member, manifest, settings)[:3])  # enough for a message
 

@@ -104,6 +104,10 @@ class Logger(Protocol):
     def log(self, data: dict[str, Any], step: int | None = None) -> Any: ...
 
 
+created_loggers = list[object]()
+"""What the functions for loggers have returned here. Another worker creates its own, so a failure loses none."""
+
+
 class LoggerSink:
     """Passes the numbers of every committed step to a logger, on one worker of the job.
 
@@ -133,6 +137,7 @@ class LoggerSink:
             return
         if self._logger is None:
             self._logger = self._create_logger()
+            created_loggers.append(self._logger)
         self._logger.log(values, step=event["step"])
 
     def close(self) -> None:

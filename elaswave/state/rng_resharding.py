@@ -50,9 +50,6 @@ class Streams:
 
     Attributes:
         device: where masks are drawn.
-        on_reuse: None, unless an earlier release began the training. Then a site's further draws in one call of a layer
-            repeat its first, as they did from the start, and each of them calls this function. So does a draw in
-            a layer's own recomputation, which that release may have got wrong.
     """
 
     def __init__(self, seed: int) -> None:
@@ -60,7 +57,6 @@ class Streams:
         self._seed = seed
         self.step = 0
         self.device = CPU
-        self.on_reuse: Callable[[], object] | None = None
         self._samples: tuple[int, ...] = ()
         self._num_draws: dict[tuple[int, int], int] | None = None  # by layer and site; None outside of `call_layer`
         self._repeating_sites = set[tuple[int, int]]()
@@ -129,15 +125,11 @@ class Streams:
                     "calls one dropout several times, and recomputes it with a checkpoint of its own; "
                     "use training.activation_checkpointing instead, or a dropout for each call",
                 )
-            if self.on_reuse is not None:
-                self.on_reuse()
             return layer, site
         number = self._num_draws[layer, site] = self._num_draws.get((layer, site), 0) + 1
         if number > 1:
-            if self.on_reuse is None:
-                self._repeating_sites.add((layer, site))
-                return layer, site, number
-            self.on_reuse()
+            self._repeating_sites.add((layer, site))
+            return layer, site, number
         return layer, site
 
     def _row_size(self, shape: tuple[int, ...]) -> int:

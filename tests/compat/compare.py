@@ -40,7 +40,7 @@ def parameters(where, old, new, found):
     by_name = {one["name"]: one for one in new}
     takes_any = any(one["kind"] == "var_keyword" for one in new)
     for index, one in enumerate(old):
-        if one["kind"] == "positional_only":  # its name means nothing to a caller
+        if one["kind"] == "positional_only" or one["name"] == "self":  # its name means nothing to a caller
             if index >= len(new) and not any(n["kind"] == "var_positional" for n in new):
                 found.breaks(where, f"takes no positional parameter {index + 1} any more")
             continue

@@ -102,6 +102,8 @@ def parameters(thing):
         default = None if one.default is inspect.Parameter.empty else repr(one.default)
         if default and " at 0x" in default:
             default = "<object>"
+        elif hasattr(one.default, "model_dump"):  # a section, whose defaults are compared one by one
+            default = f"{type(one.default).__name__}()"
         found.append(
             {
                 "name": one.name,
@@ -244,11 +246,11 @@ def names_surface():
     for key in ("data.source", "planner.policy", "dvfs.backend", "optimizer.schedule", "training.numerics"):
         found[key] = known(lambda key=key: elaswave.load_config(None, [f"--{key}=no-such-thing"]))
     with contextlib.suppress(ImportError, AttributeError):
-        from elaswave.models.build import KNOWN
+        from elaswave.engines.pipeline.models.build import KNOWN
 
         found["model.name"] = sorted(KNOWN)
     with contextlib.suppress(ImportError, AttributeError):
-        from elaswave.runtime.build import OPTIMIZERS
+        from elaswave.engines.pipeline.build import OPTIMIZERS
 
         found["optimizer.name"] = sorted({"adamw", *OPTIMIZERS})
     with contextlib.suppress(ImportError, AttributeError):
@@ -339,7 +341,7 @@ def environment_surface():
 
 
 def events_surface():
-    from elaswave import events
+    from elaswave.run import events
 
     return {"kinds": sorted(map(str, events.Kind)), "phases": [str(p) for p in events.Phase]}
 

@@ -57,7 +57,7 @@ def test_a_model_of_transformers(with_transformers: Starter, folder: Path, tmp_p
 
 @pytest.mark.slow
 def test_a_dropout_that_is_called_twice(with_transformers: Starter, folder: Path, tmp_path: Path) -> None:
-    """Phi has one. In an older training it reuses its mask, also on replacements, which read no checkpoint."""
+    """Phi has one."""
     save_config(tmp_path / "model", "phi", resid_pdrop=0.2)
     words = ("--model.name=transformers", f"--model.path={tmp_path / 'model'}", "--checkpoint.every_steps=1")
     with MiniJob(with_transformers, folder / "first", workers=1, overrides=(*words, "--checkpoint.keep=9")) as job:
@@ -66,12 +66,6 @@ def test_a_dropout_that_is_called_twice(with_transformers: Starter, folder: Path
     resumed = (*words, f"--checkpoint.resume={start}", "--training.activation_checkpointing=true")
     later = {step: digest for step, digest in of_two_masks.items() if step > 1}
     check(with_transformers, folder / "new", resumed, later)
-    manifest = json.loads((start / MANIFEST_FILE).read_text())
-    del manifest["counts_draws"]
-    (start / MANIFEST_FILE).write_text(json.dumps(manifest))
-    of_one_mask = digests(history_of(with_transformers, folder / "one", workers=1, overrides=resumed))
-    assert of_one_mask[2] != of_two_masks[2]
-    check(with_transformers, folder / "old", resumed, of_one_mask)
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ DeepSpeed checks its config for every number of workers.
 """
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Self
 
@@ -23,16 +23,16 @@ from torch import nn
 
 from elaswave.engines.pipeline.execution.loss import MicroBatchMean
 from elaswave.engines.pipeline.execution.module_copies import copy_of
-from elaswave.engines.pipeline.models.corrections import CorrectedModel
+from elaswave.engines.pipeline.models.corrections import ModelWithTies
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint.manifests import Manifest
+from elaswave.state.checkpoint import migrate
 
 LossOfMean = Callable[[Any, Any], torch.Tensor]
 """Output of the last layer and labels -> the mean loss."""
 
 
-class Pipeline(CorrectedModel):
+class Pipeline(ModelWithTies):
     """The layers of a DeepSpeed `PipelineModule`, as a model for `job.pipeline` or `model.name`.
 
     Args:
@@ -61,13 +61,9 @@ class Pipeline(CorrectedModel):
             for number, entry in enumerate(self._layers)
         ]
 
-    def resume_from(self, manifest: Manifest) -> Iterator[str]:
-        if not manifest.release:
-            yield "its loss was wrong if it has labels of -100, or targets of several sizes"
-        later_uses = tuple(f"tied_modules.{key}@{number}." for number, key in enumerate(self._keys))
-        if any(name.startswith(later_uses) for name in manifest.shapes):
-            self._shares_whole_modules = False
-            yield "its tied modules keep sharing only their tied_weight_attr"
+    def adopt_ties(self, names: Collection[str]) -> str:
+        self._shares_whole_modules = not migrate.shares_only_tied_attributes(names)
+        return ""
 
     def _name_of(self, number: int) -> str:
         """Return DeepSpeed's name of a layer. Later uses of a tied module have none there, and get their number."""

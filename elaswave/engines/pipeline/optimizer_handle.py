@@ -70,9 +70,9 @@ class OptimizerHandle:
         self._of_script: ScriptOptimizer | None = None
         table = model.stage.layers.parameter_table
         config = engine.member.config
-        is_of_config = isinstance(make, ConfiguredOptimizer)
-        self._has_given_clipping = is_of_config or "clip_norm" in config.training.model_fields_set
-        self.inherit_clipping(0.0)
+        if not isinstance(make, ConfiguredOptimizer) and "clip_norm" not in config.training.model_fields_set:
+            unclipped = config.training.model_copy(update={"clip_norm": 0.0})  # the default is for configs
+            engine.member.set_config(config.model_copy(update={"training": unclipped}))
         if config.optimizer.groups and (groups is not None or isinstance(make, torch.optim.Optimizer)):
             why = "the script has groups of its own; leave these out, or give job.shard a function without groups="
             raise ConfigError("optimizer.groups", [group.names for group in config.optimizer.groups], why)
@@ -103,18 +103,6 @@ class OptimizerHandle:
             model.stage.enable_squares(self.measures, config.training.train_batch_size)
         self._settings = self._describe_settings()
         engine.optimizer = self
-
-    def inherit_clipping(self, clip_norm: float) -> bool:
-        """Clip as this training has done so far, unless the config decides that; return whether it is inherited.
-
-        The member's config takes the value, and so do the checkpoints that it writes.
-        """
-        if self._has_given_clipping:
-            return False
-        member = self._engine.member
-        training = member.config.training.model_copy(update={"clip_norm": clip_norm})
-        member.set_config(member.config.model_copy(update={"training": training}))
-        return True
 
     def _options(
         self,

@@ -15,7 +15,6 @@ import torch
 
 from elaswave.base.log import log
 from elaswave.communicator.group import Group
-from elaswave.config import Numerics
 from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
@@ -38,12 +37,7 @@ from elaswave.state.placeholders import ShardedTensorInfo, replace_placeholders,
 from elaswave.state.zero.interleaved_layout import Layout
 from elaswave.state.zero.schema import MASTER
 
-KNOWS_COMPACT = "knows_compact"  # a key of the state that older checkpoints lack
 SHARD_READER = "shard_reader"  # in a state that is resumed: returns a flat shard, given the grid and its number
-NOW_COMPACT = (
-    "the checkpoint is of a release that gave sharded parameters exact sums in spite of training.numerics = 'compact'; "
-    "from here on they are compact, so the last digits differ"
-)
 
 
 def _byte_spans(sizes: Sequence[int]) -> list[Span]:
@@ -217,12 +211,6 @@ class ShardSaver(saver.StateSaver):
         `SHARD_READER`.
         """
         state = read_once(readers, partial(kept_file.read, folder, fills_marks=False))
-        if (
-            self._member.config.training.numerics is Numerics.COMPACT
-            and KNOWS_COMPACT not in state
-            and self.informs_user
-        ):
-            log.info(NOW_COMPACT)
         if readers is not None and (stored_infos := tensor_infos_in(state)):
             tensor_infos = self._adapt_to_model_parallelism(folder, stored_infos)
             if tensor_infos != stored_infos:
@@ -287,7 +275,7 @@ class ShardSaver(saver.StateSaver):
         """Return a function that writes this worker's shards of the last snapshot to a checkpoint folder."""
         snapshot = self._engine.shards.committed()
         common_state, tensor_infos = _with_frozen_tensor_infos(snapshot)
-        state = {**common_state, **script_state_of(self._engine.loop), KNOWS_COMPACT: True}
+        state = {**common_state, **script_state_of(self._engine.loop)}
         manifest = self._manifest(int(digest or "0", 16), state)
         # While a model-parallel group is incomplete, survivors write the failed workers' parts, too.
         if (assigned_parts := self._incomplete_groups.assigned_checkpoint_parts()) is not None:

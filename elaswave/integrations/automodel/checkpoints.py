@@ -31,11 +31,7 @@ from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.job import Job
 
 POSITION_FILE = "elaswave.json"  # `Job.position`, and the run that has written it
-EXPERTS = "expert_parallel_degree"  # a key there, which the checkpoints of earlier releases lack
-AUXILIARY_LOSS_CHANGES = (
-    "the checkpoint is of an earlier release; from here on, as under torchrun, the routers' auxiliary loss counts "
-    "alike in each batch, however many labels that has"
-)
+EXPERTS = "expert_parallel_degree"  # a key there; 1 if it is missing
 
 
 def stored_position(folder: str | Path) -> dict[str, Any]:
@@ -110,15 +106,13 @@ class Checkpoints:
         if self.position:
             self._recipe.checkpointer.moe_mesh = self._moe_mesh
 
-    def notice(self, *, has_auxiliary_loss: bool) -> str:
+    def notice(self) -> str:
         """Return a notice if this run's numbers differ from those of the run that has written the loaded checkpoint.
 
         It is empty if that run would have continued with the same bits.
         """
         if not self.position:
             return ""
-        if has_auxiliary_loss and self._stored_degree is None:
-            return AUXILIARY_LOSS_CHANGES
         return NOW_DIVIDED if (self._stored_degree or 1) != self._degree else ""
 
     @property

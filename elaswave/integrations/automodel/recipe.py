@@ -137,7 +137,7 @@ class Recipe(PlainRecipe):
         self.mesh_context.process_group = None  # means the default group, which changes after each failure
         self._routers = experts.Routers(self.model_parts[0])
         self._runtime.scale_injected_gradients(experts.scale_auxiliary_losses)
-        if starts_as_main() and (notice := self._checkpoints.notice(has_auxiliary_loss=self._routers.have_losses)):
+        if starts_as_main() and (notice := self._checkpoints.notice()):
             log.info(notice)
         if starts_as_main() and self._routers.have_losses and settings.deals_out_samples(self.cfg):
             log.warning(OTHER_BALANCE)

@@ -19,6 +19,7 @@ from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
 from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.launch.worker import successor
+from elaswave.reports.sinks import created_loggers
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
@@ -222,7 +223,7 @@ class Changes:
             value = present.by_path[change.path]
             if change.is_sent or _is_harmless(change, value) or within([change.path], of_process):
                 continue
-            if is_of_process(value.thing, kept):
+            if is_of_process(value.thing, kept) or any(value.thing is logger for logger in created_loggers):
                 of_process.add(change.path)
             elif value.holder and not objects.base_of(type(value.thing)) and not within([change.path], paths):
                 holders = holders_of(change.path)

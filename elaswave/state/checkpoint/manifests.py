@@ -18,13 +18,11 @@ MANIFEST_BYTES_MAX = 64 << 20
 
 RESUME_SETTING = "checkpoint.resume"
 SEED_SETTING = "torch.manual_seed"  # in `Manifest.made`
-CONFIG_RATES = "config"
-NOT_IN_FIRST_RELEASE = "device"  # a setting of `[training]` that the first release didn't have
 MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
-WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split", "legacy"))
+WITHOUT_EFFECT = tuple(("data", key) for key in ("evaluate_every_steps", "held_out_path", "held_out_split"))
 """Settings of these sections that change no bit, unless they change the identity of the data, too."""
 
 
@@ -37,15 +35,13 @@ class Manifest:
         num_parts: number of files with tensors, one per worker at that time.
         scalars: state of the optimizer that is not per element; for a loop, the seed that its data depend on.
         corpus: identity of the data.
+        corpus_files: names that identify the data, too; only `migrate` sets them.
         versions: the versions of software that changes bits, such as torch.
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
         made: settings of the optimizer as the script made it, by dotted key; the state may have later ones.
         code: digests of the `script` and of the structure of its `model`, as far as they are known.
-        rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
         model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
         attempt: the name of the one save that all the checkpoint's files come from.
-        counts_draws: a pipeline's dropout draws anew at each call in a layer; false if an earlier release began it.
-        release: the release that wrote a pipeline's checkpoint; empty for 0.5.0 and earlier ones.
         rules: the revision of the formats and results of the release that wrote it; see `migrate`.
         attention: a pipeline's deterministic attention, such as FA3; empty for torch's own.
     """
@@ -58,30 +54,17 @@ class Manifest:
     config: Mapping[str, Any]
     corpus: str
     versions: Mapping[str, str]
+    corpus_files: tuple[str, ...] = ()
     run: str = ""
     made: Mapping[str, str] = field(default_factory=dict)
     code: Mapping[str, str] = field(default_factory=dict)
-    rates: str = ""
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
-    counts_draws: bool = False
-    release: str = ""
     attention: str = ""
     rules: int = migrate.REVISION
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]
-
-    @property
-    def rates_by_config(self) -> bool:
-        """Whether `[optimizer]` of the config has set the learning rates of an optimizer that the script made.
-
-        The first release did so, and runs that resume from its checkpoints still do. Its checkpoints are recognized by
-        a `[training]` section that lacks `NOT_IN_FIRST_RELEASE`.
-        """
-        return self.rates == CONFIG_RATES or NOT_IN_FIRST_RELEASE not in self.config.get(
-            "training", {NOT_IN_FIRST_RELEASE: ""}
-        )
 
     def continues(self, older: "Manifest") -> bool:
         """Return whether this is a later step of the same training. Some scripts choose a new seed at each start."""
@@ -92,6 +75,10 @@ class Manifest:
             and all(self.made[name] == older.made[name] for name in options)
             and not changed_code(older.code, self.code)
         )
+
+    def has_data(self, identity: str, config: Config) -> bool:
+        """Return whether the checkpoint's run has trained the data that has this identity, and that a config names."""
+        return self.corpus == identity or self.corpus_files == migrate.names_of_files(config.data.model_dump())
 
     def to_json(self) -> str:
         return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)

@@ -12,12 +12,16 @@ Commands that start without torch read manifests, so torch is imported where it 
 import ast
 import gzip
 import json
+import pickle
 import re
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, NamedTuple
+
+from elaswave.config import FILE_SOURCES, elasticity, layers, schema, training
 
 REVISION_KEY = "rules"  # in a manifest, a loop's state, and a position
 REVISION = 18
@@ -44,10 +48,11 @@ def marks(saved: Mapping[str, Any] | None = None) -> dict[str, int]:
 def loop_warning(saved: Mapping[str, Any], world_size: int) -> str:
     """Return the warning for a loop that goes on from this state or position; empty if it is of this release."""
     revision = saved.get(REVISION_KEY, 0)
-    return _warning(revision, [UNDIVIDED] if revision < FIRST_WITH_WORLD and world_size > 1 else [])
+    return warning(revision, [UNDIVIDED] if revision < FIRST_WITH_WORLD and world_size > 1 else [])
 
 
-def _warning(revision: int, remedies: Sequence[str]) -> str:
+def warning(revision: int, remedies: Sequence[str] = ()) -> str:
+    """Return the one warning for a run that goes on from a checkpoint of this revision; empty for today's."""
     return DIFFERS.format(remedies="".join(f"; {remedy}" for remedy in remedies)) if revision < REVISION else ""
 
 
@@ -59,14 +64,122 @@ def _add_revision(values: Stored) -> None:
     values.setdefault(REVISION_KEY, REVISION_0_6 if values.get("release") else 0)
 
 
-MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (_add_revision,)
+def _name_corrected_files(values: Stored) -> None:
+    """Let the names of its files identify data whose tokens were corrected since, as its digest no longer can."""
+    data = values["config"].get("data", {})
+    if values[REVISION_KEY] < REVISION and data.get("legacy", True):
+        sources = [data, *data.get("blend", ()), *data.get("switches", ())]
+        if data.get("tokenizer") or data.get("blend") or any(part.get("source") in FILE_SOURCES for part in sources):
+            values["corpus_files"] = names_of_files(data)
+
+
+def names_of_files(data: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the kind of a config's first task, and the last parts of its paths, as the files may have moved."""
+    return data["source"], *(Path(part["path"]).name for part in (data, *data.get("blend", ())))
+
+
+def _update_settings(values: Stored) -> None:
+    """Drop the settings that are gone, and give newer ones the values that keep what the run has done."""
+    config = values["config"]
+    for section, key in REMOVED_SETTINGS:
+        config.get(section, {}).pop(key, None)
+    for section, defaults in FORMER_DEFAULTS.items():
+        config[section] = defaults | config.get(section, {})
+
+
+REMOVED_SETTINGS = (("data", "legacy"), ("snapshot", "mode"))
+FORMER_DEFAULTS = {"training": {"denormals": "keep"}}
+MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (_add_revision, _name_corrected_files, _update_settings)
 
 
 def manifest(values: Stored) -> Stored:
-    """Return the values of a manifest's file in today's form."""
-    for step in MANIFEST_STEPS:
-        step(values)
+    """Return the values of a manifest's file in today's form; raise ValueError if they have no known form."""
+    try:
+        for step in MANIFEST_STEPS:
+            step(values)
+    except (AttributeError, KeyError, TypeError) as error:
+        raise ValueError(f"an entry is missing or malformed: {error}") from error
     return values
+
+
+# -- weights that were tied otherwise --------------------------------------------------------------------------
+# A run keeps all weights that it has trained, so these cases show in the names of its checkpoint's weights.
+
+HAS_COPIES = (
+    "the blocks of this training have their own copies of weights that the model shares, as an earlier release began "
+    "it. They compute other values than the whole model, so start it anew"
+)
+
+
+def has_copies_of_shared_weights(names: Collection[str], of_model: Collection[str]) -> bool:
+    """Return whether each block has trained its own copy of weights that the model's blocks share."""
+    return any(name not in of_model for name in names)
+
+
+def shares_only_tied_attributes(names: Collection[str]) -> bool:
+    """Return whether later uses of DeepSpeed's tied modules have trained their own weights beside the named ones."""
+    return any(re.match(r"tied_modules\..*@\d+\.", name) for name in names)
+
+
+# -- names of modules and classes ------------------------------------------------------------------------------
+
+MOVED: Mapping[str, str] = {
+    "elaswave.bench": "elaswave.lab.bench",
+    "elaswave.coordination": "elaswave.launch",
+    "elaswave.data": "elaswave.engines.pipeline.data",
+    "elaswave.dvfs": "elaswave.engines.pipeline.dvfs",
+    "elaswave.engines.layers": "elaswave.engines.pipeline",
+    "elaswave.engines.layers.pipeline": "elaswave.engines.pipeline.execution",
+    "elaswave.engines.layers.pipeline.mirror": "elaswave.engines.pipeline.execution.script_parameters",
+    "elaswave.events": "elaswave.run.events",
+    "elaswave.lab.bench.accelerator_parts": "elaswave.lab.bench.parts.accelerator_checks",
+    "elaswave.lab.bench.forked": "elaswave.lab.bench.harness.forked",
+    "elaswave.lab.bench.learning": "elaswave.lab.bench",
+    "elaswave.lab.bench.learning.restyling_job": "elaswave.lab.bench.styles",
+    "elaswave.lab.bench.paced": "elaswave.lab.bench.workloads.fixed_time_layers",
+    "elaswave.lab.continual": "elaswave.continual",
+    "elaswave.lab.optim": "elaswave.continual",
+    "elaswave.lab.optim.fields": "elaswave.continual.binary",
+    "elaswave.launch.unedited.frameworks": "elaswave.integrations.unedited.frameworks",
+    "elaswave.models": "elaswave.engines.pipeline.models",
+    "elaswave.models.binary": "elaswave.lab.images",
+    "elaswave.models.dropout": "elaswave.engines.pipeline.models.transformer",
+    "elaswave.models.mixer": "elaswave.lab.images",
+    "elaswave.models.perceptron": "elaswave.lab.images",
+    "elaswave.monitor": "elaswave.reports",
+    "elaswave.optim": "elaswave.state.zero",
+    "elaswave.optim.classp": "elaswave.continual.classp",
+    "elaswave.optim.elastic": "elaswave.continual.ewc",
+    "elaswave.optim.fields": "elaswave.continual.binary",
+    "elaswave.planner": "elaswave.engines.pipeline.planner",
+    "elaswave.rng": "elaswave.state.rng_resharding",
+    "elaswave.run.monitor": "elaswave.reports",
+    "elaswave.runtime": "elaswave.engines.pipeline",
+    "elaswave.state.rng": "elaswave.state.rng_resharding",
+}
+
+
+def new_name(name: str) -> str:
+    """Return the present name of a module or class, which may have moved, alone or with its package."""
+    old = max((package for package in MOVED if f"{name}.".startswith(f"{package}.")), key=len, default="")
+    return MOVED.get(old, "") + name.removeprefix(old)
+
+
+class Unpickler(pickle.Unpickler):
+    """Reads a pickle that names moved modules. `torch.load` uses it if it gets this module as `pickle_module`."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(new_name(module), name)
+
+
+# Pickled configs, as in Lightning's checkpoints, look for the types of their values where these were defined then.
+vars(layers)["SnapshotMode"] = str
+for _home, _names in {
+    elasticity: "Collectives ScriptState Transport",
+    layers: "DvfsBackend Schedule SnapshotMode ZeroLayout",
+    training: "Decay Denormals Numerics Precision Rates Switch",
+}.items():
+    vars(schema).update({name: getattr(_home, name) for name in _names.split()})
 
 
 # -- the state of a loop ---------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Checks that the runs and checkpoints of earlier releases still open, and resume with the same bits.
+"""Checks that the runs and checkpoints of earlier releases still open, and resume with the right bits.
 
     .venv/bin/python tests/compat/stored/resume.py  # of the environment to be tested; a minute
     ... resume.py --make                               # makes run/ and expected.json anew, with that environment
@@ -18,7 +18,10 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from array import array
 from pathlib import Path
+
+from tokenizers import Tokenizer
 
 HERE = Path(__file__).resolve().parent
 ANYWHERE = {
@@ -75,6 +78,13 @@ TRAINERS = {"sharded_trainer.py", "zero_trainer.py"}
 """These save by themselves, and take their checkpoint as an argument."""
 WORKERS = {"own_tensor_parallel.py": 4, "ranks_accelerate.py": 2, "ranks_lightning.py": 2}
 """How many workers go on from a checkpoint, where three can't, or would not be the same ranks."""
+AS_BEFORE = {
+    "pipeline_1e123c04": ("--training.clip_norm=1.0",),
+    "documents_1e123c04": ("--data.source=tokens", "--data.path=joined.bin"),
+}
+"""Runs whose result was corrected since, with the settings that ask for the earlier one; see README.md. The stored bits
+then show that step, weights, optimizer and place in the data are those of the checkpoint."""
+WARNING = "the checkpoint is of an earlier release"
 
 
 def folder_of(name):
@@ -129,13 +139,38 @@ def differences(found, expected, tolerance, where=""):
     return [] if found == expected else [f"{where} is {found}, was {expected}"]
 
 
+def join_documents(place):
+    """Write the tokens that 0.5.0 made of the documents: joined without an end of text."""
+    tokenizer = Tokenizer.from_file(str(HERE / "documents/model/tokenizer.json"))
+    texts = [json.loads(line)["text"] for line in (HERE / "documents/rows.jsonl").read_text().splitlines()]
+    (place / "joined.bin").write_bytes(array("H", [token for text in texts for token in tokenizer.encode(text).ids]))
+
+
+def is_found_by_auto(place, name):
+    """Return whether `auto` goes on from a checkpoint whose data has other tokens now, with one warning."""
+    shutil.copytree(HERE / name, place / "searched")
+    run_script(place, LOOPS[name], "--checkpoint.resume=auto", "--checkpoint.folder=searched", workers=2)
+    report = newest(place)
+    events = "".join(path.read_text() for path in (place / "runs/latest/events").glob("*.jsonl"))
+    checks = {
+        "auto goes on from step 6": report["steps"]["number"] == 6 and report["steps"]["last"] == 12,
+        "no sample is lost": report["ok"] and not report["samples_lost"],
+        "one warning says that results differ": events.count(WARNING) == 1 and "results will differ" not in events,
+    }
+    for what, holds in checks.items():
+        print(f"{'holds ' if holds else 'BROKEN'}  {name}: with corrected tokens, {what}")
+    return all(checks.values())
+
+
 def goes_on(place, name):
     """Go on from the checkpoint of step 6 of a loop, with three workers instead of two; returns whether all held."""
     expected = json.loads((HERE / f"{name}.json").read_text())
     shutil.copytree(HERE / name, place / name)
-    found = run_script(
-        place, LOOPS[name], f"--checkpoint.resume={name}/{folder_of(name)}", workers=WORKERS.get(LOOPS[name], 3)
-    )
+    if name == "documents_1e123c04" and not is_found_by_auto(place, name):
+        return False
+    settings = AS_BEFORE.get(name, ())
+    resume = f"--checkpoint.resume={name}/{folder_of(name)}"
+    found = run_script(place, LOOPS[name], resume, *settings, workers=WORKERS.get(LOOPS[name], 3))
     went_on = newest(place)["steps"]["number"] == 6 and found["last"] == 12
     print(f"{'holds ' if went_on else 'BROKEN'}  {name}: its checkpoint of step 6 is gone on from")
     if found == expected:
@@ -145,7 +180,7 @@ def goes_on(place, name):
     if differences(found, expected, 1e-3):
         print(f"BROKEN  {name}: another result: {other}")
         return False
-    if run_script(place, LOOPS[name]) == expected:
+    if run_script(place, LOOPS[name], *settings) == expected:
         print(f"BROKEN  {name}: other bits, and a new run has the stored ones, so the resume is at fault: {other}")
         return False
     print(f"holds   {name}: other bits, but near, and a new run differs too, so torch or the processor does: {other}")
@@ -185,6 +220,7 @@ def main():
         place = Path(name)
         for file in ("job.toml", "words.txt", "kill.toml"):
             shutil.copy(HERE / file, place)
+        join_documents(place)
         if "--make" in sys.argv:
             make(place)
             return 0

@@ -82,16 +82,6 @@ def test_only_a_single_draw_can_be_repeated_outside_of_its_layer():
         streams.mask(1, 0, (2, 256), 0.5)
 
 
-def test_an_older_training_reuses_its_first_mask():
-    streams, reuses = Streams(1), []
-    streams.on_reuse = lambda: reuses.append(1)
-    streams.select(1, (2, 3))
-    first, _, second, third = masks_of_a_layer(streams)
-    for mask in (first, second, third, streams.mask(1, 0, (2, 256), 0.5)):
-        assert torch.equal(mask, draw((2, 3), keep=0.5, shape=(256,)))
-    assert len(reuses) == 3, "the last is the recomputation, which an older release may have got wrong"
-
-
 def test_rows_must_match_the_samples():
     with pytest.raises(ValueError, match="3 rows for 2 samples"):
         selected((1, 2)).mask(0, 0, (3, 4), 0.9)

@@ -94,12 +94,12 @@ def encoding_of(data: Data) -> str:
 
 
 def rows_of(file: Path, data: Data) -> Iterator[Row]:
-    """Yield the rows of a file, without those that are an empty list. A legacy run reads only `data.column`."""
+    """Yield the rows of a file, without those that are an empty list."""
     column = ""
     for number, values in enumerate(_columns_by_row(file, data), 1):
         column = column or _find_column(values, data.column)
         if values.get(column) != []:
-            yield Row(file, number, column, values.get(column), {} if data.legacy else values)
+            yield Row(file, number, column, values.get(column), values)
 
 
 def _columns_by_row(file: Path, data: Data) -> Iterator[Mapping[str, Any]]:

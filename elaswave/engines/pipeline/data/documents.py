@@ -48,13 +48,6 @@ def encode_documents(tokenizer: Any, documents: Iterable[Iterable[str]], end: in
                 last_token = None
 
 
-def encode_whole(tokenizer: Any, documents: Iterator[Iterable[str]]) -> Iterator[Sequence[int]]:
-    """Yield the tokens of each document as a legacy training has them: with nothing but what the tokenizer adds."""
-    texts = map("".join, documents)
-    for batch in batches_of(texts, len):
-        yield from (encoding.ids for encoding in tokenizer.encode_batch_fast(batch))
-
-
 def _tokens_around_text(tokenizer: Any) -> tuple[list[int], list[int]]:
     """Return the tokens that the tokenizer itself puts before a text, and those behind it."""
     encoding = import_optional("tokenizers", "data.tokenizer", "").Encoding()

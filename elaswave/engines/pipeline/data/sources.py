@@ -52,8 +52,7 @@ def open_source(config: Config, source: Source, tell: Tell = ignore) -> Tokens:
         tell(f"{source.key} = {source.path or source.kind!r}: {line}")
 
     has_tokenizer = source.kind in ("text", "datasets") or (source.kind == "stdlib" and uses_model_tokenizer(config))
-    changes = {"tokenizer": _tokenizer_file(config) if has_tokenizer else ""}
-    data = config.data.model_copy(update=changes | ({"legacy": False} if source.is_held_out else {}))
+    data = config.data.model_copy(update={"tokenizer": _tokenizer_file(config) if has_tokenizer else ""})
     path = path_or_bundled(source.path or source.kind)
     split = data.held_out_split if source.is_held_out else TRAIN
     length = config.model.sequence_length

@@ -17,7 +17,7 @@ import hashlib
 import lzma
 import sysconfig
 from collections.abc import Iterable, Iterator, Sequence, Sized
-from functools import cache, partial
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -31,11 +31,11 @@ from elaswave.config.training import BINARY
 from elaswave.engines.pipeline.data import token_cache
 from elaswave.engines.pipeline.data.chats import encode_chats
 from elaswave.engines.pipeline.data.columns import FORMATS, Kind, Row, encoding_of, format_of, rows_of
-from elaswave.engines.pipeline.data.documents import encode_documents, encode_whole
-from elaswave.engines.pipeline.data.files import EVERY_SPLIT, TRAIN, Tell, files_of, ignore
+from elaswave.engines.pipeline.data.documents import encode_documents
+from elaswave.engines.pipeline.data.files import TRAIN, Tell, files_of, ignore
 from elaswave.engines.pipeline.data.text_files import joined_bytes, text_parts, wrapper_format
 from elaswave.engines.pipeline.data.token_cache import Rows
-from elaswave.engines.pipeline.data.token_files import PLAIN, Shards, layout_of
+from elaswave.engines.pipeline.data.token_files import Shards
 from elaswave.engines.pipeline.models.tokenizer import end_of_text, files_beside, load_tokenizer
 from elaswave.errors import ConfigError
 
@@ -45,10 +45,6 @@ STDLIB_BYTES_MAX = 4 << 20
 HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger ones are mapped from a file that all share
 PROGRESS_S = 5.0  # until the first line of progress; each further one takes twice as long, up to `PROGRESS_S_MAX`
 PROGRESS_S_MAX = 60.0
-LEGACY_NOTE = (
-    "is read as by release 0.5.0, as this training began so: with all splits, and without ends of text, labels or "
-    "headers of token files; to correct that, resume with --data.legacy=false"
-)
 
 
 def open_tokens(
@@ -67,11 +63,9 @@ def open_tokens(
                 return np.frombuffer(stdlib_text(), np.uint8)
             files = _stdlib_files()
         else:
-            files = files_of(source, path, EVERY_SPLIT if data.legacy else split, tell)
-        if data.legacy and _is_corrected(source, path, files, data):
-            tell(LEGACY_NOTE)
+            files = files_of(source, path, split, tell)
         if source == "tokens":
-            return np.memmap(path, np.uint16, mode="r") if data.legacy else Shards(files, data.dtype)
+            return Shards(files, data.dtype)
         if source == "text" and (wrapping := wrapper_format(files[0])) and (data.tokenizer or data.encoding != BINARY):
             raise ConfigError("data.path", str(files[0]), f"is {wrapping}; unpack it, or save its text")
         if source == "datasets" or data.tokenizer:
@@ -84,16 +78,6 @@ def open_tokens(
         raise
     except (OSError, ValueError, EOFError, lzma.LZMAError) as error:
         raise ConfigError("data.path", str(path), f"cannot be read: {error}") from error
-
-
-def _is_corrected(source: str, path: Path, files: Sequence[Path], data: Data) -> bool:
-    """Return whether a new training might get other tokens from these files than a legacy one."""
-    try:
-        if source == "tokens":
-            return layout_of(path, data.dtype) != PLAIN
-        return source == "datasets" or bool(data.tokenizer) or files != files_of(source, path, TRAIN, ignore)
-    except ConfigError:
-        return True
 
 
 class Tokenizing:
@@ -109,23 +93,19 @@ class Tokenizing:
         self._files = files
         self._data = data
         self._tokenizer = load_tokenizer(data.tokenizer)
-        self._end = end_of_text(self._tokenizer, data.tokenizer, model_folder) if self._has_ends else None
+        self._end = end_of_text(self._tokenizer, data.tokenizer, model_folder) if self._tokenizer is not None else None
         # With a tokenizer, a .txt is one document like any other text; without one, it is the same as its lines.
-        self._has_rows = source == "datasets" and not (formats == {"text"} and self._has_ends)
+        self._has_rows = source == "datasets" and not (formats == {"text"} and self._tokenizer is not None)
         self._num_files_begun = 0
-
-    @property
-    def _has_ends(self) -> bool:
-        return self._tokenizer is not None and not self._data.legacy
 
     def tokens(self, tell: Tell) -> np.ndarray | Rows:
         """Return the tokens from the cache, where they are written first if they are missing."""
         data = self._data
         tokenizer_files = [Path(data.tokenizer), *files_beside(data.tokenizer)] if data.tokenizer else []
         digests = [hashlib.sha256(file.read_bytes()).hexdigest() for file in tokenizer_files]
-        settings = f"{self._has_rows} {data.column} {data.encoding} {data.legacy} {self._end} {digests}"
+        settings = f"{self._has_rows} {data.column} {data.encoding} {self._end} {digests}"
         file = token_cache.cached(settings, self._files, self._write)
-        if self._has_ends and self._end is None and file.suffix in (".uint16", ".uint32"):
+        if self._tokenizer is not None and self._end is None and file.suffix in (".uint16", ".uint32"):
             remedy = "save a tokenizer_config.json with its eos_token beside the tokenizer.json"
             tell(f"documents get no end of text, as neither the tokenizer nor the model names one; {remedy}")
         return token_cache.read(file)
@@ -157,8 +137,7 @@ class Tokenizing:
             parts = (np.frombuffer(f"{''.join(parts)}\n".encode(), np.uint8) for parts in documents)
         else:
             suffix = ".uint32" if max(self._tokenizer.get_vocab_size() - 1, self._end or 0) >> 16 else ".uint16"
-            encode = partial(encode_documents, end=self._end) if self._has_ends else encode_whole
-            parts = encode(self._tokenizer, documents)
+            parts = encode_documents(self._tokenizer, documents, self._end)
         token_cache.write_stream(stem, suffix, self._with_progress(parts))
 
     def _of_one_kind(self, rows: Iterator[Row]) -> tuple[Kind, Iterator[Row]]:

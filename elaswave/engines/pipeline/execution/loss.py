@@ -107,12 +107,6 @@ def _widened(x: torch.Tensor) -> torch.Tensor:
     return x.float() if x.dtype is torch.bfloat16 else x
 
 
-def was_miscounted(loss: Callable[..., Any]) -> bool:
-    """Return whether releases before 0.4.0 divided this loss by another count than torch does."""
-    name, settings = _torch_loss_of(loss)
-    return name == "huber_loss" and settings.get("weight") is not None
-
-
 def _on_device(loss: Any, device: torch.device) -> Any:
     """Return a loss whose own tensors, such as class weights, are on the device; the given loss is unchanged."""
     if device == CPU:

@@ -1,7 +1,6 @@
 """Completes a config with what follows from `model.path`: the commit on the Hub, the vocabulary and the tokenizer.
 
-A training that an earlier release began also gets `data.legacy`, so that it keeps its tokens. The completed config is
-the one that workers compare, and that runs and checkpoints store.
+The completed config is the one that workers compare, and that runs and checkpoints store.
 """
 
 import contextlib
@@ -10,13 +9,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from elaswave.config import FILE_SOURCES, Config, Model, settings_in
+from elaswave.config import Config, Model, settings_in
 from elaswave.config.loading import trained_sources
 from elaswave.config.training import BINARY, BYTE_VOCABULARY
 from elaswave.engines.pipeline.models import hub
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import CONFIG_FILE
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, migrate
 from elaswave.state.checkpoint.manifests import read_manifest
 
 TEXT_SOURCES = ("datasets", "stdlib", "text")
@@ -27,13 +26,7 @@ def complete(config: Config, run_folder: Path | None = None) -> Config:
 
     Completing it again changes nothing.
     """
-    if config.model.name == "transformers":
-        config = _with_model_files(config, run_folder)
-    reads_files = any(source.kind in FILE_SOURCES for source in trained_sources(config))
-    if "legacy" in config.data.model_fields_set or not (reads_files or config.data.tokenizer):
-        return config
-    data = config.data.model_copy(update={"legacy": _began_as_legacy(config, run_folder)})
-    return config.model_copy(update={"data": data})
+    return _with_model_files(config, run_folder) if config.model.name == "transformers" else config
 
 
 def _with_model_files(config: Config, run_folder: Path | None) -> Config:
@@ -94,17 +87,6 @@ def _earlier_commit(config: Config, run_folder: Path | None) -> str:
     return ""
 
 
-def _began_as_legacy(config: Config, run_folder: Path | None) -> bool:
-    """Return whether this run goes on with a training that reads the same files as 0.5.0 did."""
-    if config.data.dtype or config.data.document_masking:  # these change the tokens anyway
-        return False
-    if run_folder is not None:
-        with contextlib.suppress(OSError, ValueError, KeyError):
-            return json.loads((run_folder / CONFIG_FILE).read_bytes())["data"].get("legacy", True)
-    checkpoint = checkpoint_with_same_files(config, run_folder)
-    return checkpoint is not None and read_manifest(checkpoint).config.get("data", {}).get("legacy", True)
-
-
 def checkpoint_with_same_files(config: Config, run_folder: Path | None) -> Path | None:
     """Return the checkpoint that the run is to resume from, if its training began with files of the same names."""
     present = config.model_dump(mode="json")
@@ -115,14 +97,11 @@ def checkpoint_with_same_files(config: Config, run_folder: Path | None) -> Path 
             with contextlib.suppress(ConfigError):
                 stored = settings_in(read_manifest(checkpoint).config)
                 is_same_training = not is_searched or _marks_of_training(stored) == _marks_of_training(present)
-                if is_same_training and _names_of_files(stored["data"]) == _names_of_files(present["data"]):
+                if is_same_training and migrate.names_of_files(stored["data"]) == migrate.names_of_files(
+                    present["data"]
+                ):
                     return checkpoint
     return None
-
-
-def _names_of_files(data: Mapping[str, Any]) -> list[str]:
-    """Return the kind of a config's first task, and the last parts of its paths, as the files may have moved."""
-    return [data["source"], *(Path(part["path"]).name for part in (data, *data["blend"]))]
 
 
 def _marks_of_training(settings: Mapping[str, Any]) -> list[Any]:

@@ -1,8 +1,8 @@
-"""Lets a model resume a training that began before one of its faults was corrected."""
+"""What a model needs of the checkpoint that its run resumes, before the job has begun."""
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Collection
 
 from elaswave.config import Config
 from elaswave.errors import ConfigError
@@ -11,12 +11,12 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import Manifest, read_manifest
 
 
-class CorrectedModel(ABC):
-    """A model that release 0.5.0 may have trained differently."""
+class ModelWithTies(ABC):
+    """A model whose tied weights are those of the training that it resumes."""
 
     @abstractmethod
-    def resume_from(self, manifest: Manifest) -> Iterator[str]:
-        """Take on the weights that a checkpoint has, before the layers are listed; yield what the user must know."""
+    def adopt_ties(self, names: Collection[str]) -> str:
+        """Have the weights that a checkpoint has under `names`, before the layers are listed; return any warning."""
 
 
 def resumed_manifest(config: Config) -> Manifest | None:

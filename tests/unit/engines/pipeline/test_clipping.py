@@ -9,12 +9,10 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.engines.pipeline.build import optimizer_maker
-from elaswave.state.checkpoint.export import export_universal
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 SETTINGS = ("--training.steps=4", "--training.train_batch_size=4", "--run.progress=false")
 GRADIENT = 8.0
-KEPT = "gradients stay clipped at a norm of 1"
 
 
 def final_weight(*settings: str, is_of_config: bool = False) -> float:
@@ -48,18 +46,13 @@ def test_a_configs_optimizer_is_clipped_by_default():
     assert final_weight("--optimizer.name=sgd", "--optimizer.lr=1.0", is_of_config=True) == 4.0
 
 
-def test_a_clipped_run_stays_so_through_its_later_checkpoints_and_exports(tmp_path: Path, capfd):
-    first, second = tmp_path / "first", tmp_path / "second"
-    final_weight("--training.clip_norm=1.0", *saving(1, first))  # stores what earlier releases stored by default
-    capfd.readouterr()
-    assert final_weight(f"--checkpoint.resume={first}/step-00000001", *saving(2, second)) == 2.0
-    printed = capfd.readouterr().err
-    assert KEPT in printed
-    assert "results will differ: training.clip_norm" not in printed
-    assert final_weight(f"--checkpoint.resume={second}/step-00000002") == 4.0
-    export_universal(second / "step-00000002", tmp_path / "universal")
-    assert final_weight(f"--checkpoint.resume={tmp_path}/universal") == 4.0
-    assert final_weight(f"--checkpoint.resume={second}/step-00000002", "--training.clip_norm=0") == 2 + 2 * GRADIENT
+def test_a_clipped_run_that_resumes_without_the_setting_is_told(tmp_path: Path, capfd):
+    final_weight("--training.clip_norm=1.0", *saving(2, tmp_path))
+    resume = f"--checkpoint.resume={tmp_path}/step-00000002"
+    assert final_weight(resume, "--training.clip_norm=1.0") == 4.0
+    assert "results will differ: training.clip_norm" not in capfd.readouterr().err
+    assert final_weight(resume) == 2 + 2 * GRADIENT
+    assert "results will differ: training.clip_norm = 0.0, was 1.0" in capfd.readouterr().err
 
 
 def test_a_run_without_clipping_resumes_without_it(tmp_path: Path, capfd):

@@ -1,4 +1,4 @@
-"""The learning rates of a script's own optimizer, in new runs and in those that the first release has begun."""
+"""The learning rates of a script's own optimizer, also in a run that the first release has begun."""
 
 import json
 from pathlib import Path
@@ -9,9 +9,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.config import Optimizer
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
-from elaswave.state.numerics.norm import learning_rate
 
 pytestmark = pytest.mark.usefixtures("torch_as_before")
 STEPS = 8
@@ -24,7 +22,7 @@ def rates(*words: str) -> dict[int, float]:
     found = {}
     with ew.join(ew.load_config(None, [*SIZES, ONLY_OWN_STEPS, *words])) as job:
         data = TensorDataset(torch.ones(16, 1), torch.zeros(16, 1))
-        model = job.pipeline([nn.Linear(1, 1)], data, loss=nn.MSELoss(reduction="sum"))
+        model = job.pipeline([nn.Linear(1, 1)], data, loss=nn.MSELoss())
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=0.25), model)
         for attempt in job.attempts():
             with attempt:
@@ -34,20 +32,21 @@ def rates(*words: str) -> dict[int, float]:
     return found
 
 
-def test_a_training_of_the_first_release_keeps_its_rates(tmp_path: Path, capfd: pytest.CaptureFixture[str]):
+def test_a_training_of_the_first_release_goes_on_with_the_optimizers_rates(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+):
     kept = ["--checkpoint.every_steps=3", f"--checkpoint.folder={tmp_path}", "--checkpoint.keep=9"]
     assert rates(*kept) == dict.fromkeys(range(1, STEPS + 1), 0.25)
     file = tmp_path / "step-00000003" / MANIFEST_FILE
     told = json.loads(file.read_text())
-    for name in ("run", "made", "rates"):
+    for name in ("run", "made", "rules"):
         del told[name]
     del told["config"]["training"]["device"]
     file.write_text(json.dumps(told))
 
-    def of_config(first: int) -> dict[int, float]:
-        return {step: learning_rate(step, Optimizer(), STEPS) for step in range(first, STEPS + 1)}
-
     capfd.readouterr()
-    assert rates(*kept, f"--checkpoint.resume={file.parent}") == of_config(4)
-    assert "learning rates stay those of the config (optimizer.lr = 0.003)" in capfd.readouterr().err
-    assert rates(*kept, f"--checkpoint.resume={tmp_path / 'step-00000006'}") == of_config(7), "saved by this release"
+    later = ["--checkpoint.every_steps=3", f"--checkpoint.folder={tmp_path / 'later'}"]
+    assert rates(*later, f"--checkpoint.resume={file.parent}") == dict.fromkeys(range(4, STEPS + 1), 0.25)
+    assert capfd.readouterr().err.count("is of an earlier release") == 1
+    rates(f"--checkpoint.resume={tmp_path / 'later/step-00000006'}")
+    assert "earlier release" not in capfd.readouterr().err

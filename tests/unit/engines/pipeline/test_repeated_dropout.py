@@ -1,13 +1,10 @@
 """A dropout that a layer calls twice draws two masks, unless the training began when it drew one."""
 
-import json
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
-from support.optimizing import run_attempts
 from support.stages import (
     LAYERS,
     Knot,
@@ -24,12 +21,9 @@ from support.stages import (
 )
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import TensorDataset
 
-import elaswave as ew
 from elaswave.engines.pipeline.models.transformer import KeyedDropout, LayerSpec
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 ALL = ((0, LAYERS),)
 WAY = [(0, 0, 2), (1, 2, 4), (0, 4, LAYERS)]
@@ -94,28 +88,3 @@ class Difference(nn.Linear):
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         x = super().forward(input)
         return self.dropout(x) - self.dropout(x)
-
-
-def last_loss(folder: Path, steps: int) -> float:
-    """Go on from the newest checkpoint in a folder, and save the last step there."""
-    sizes = [f"--training.steps={steps}", "--training.train_batch_size=4"]
-    kept = [f"--checkpoint.every_steps={steps}", f"--checkpoint.folder={folder}", "--checkpoint.resume=auto"]
-    with ew.join(ew.load_config(None, [*sizes, *kept])) as job:
-        data = TensorDataset(torch.ones(16, 1), torch.zeros(16, 64))
-        model = job.pipeline([LayerSpec(Difference)], data, loss=nn.MSELoss(reduction="sum"))
-        optimizer = job.shard(partial(torch.optim.SGD, lr=0.01), model)
-        run_attempts(job, model, optimizer)
-        return job.loss
-
-
-def test_an_older_training_keeps_its_masks_for_good_and_says_so(tmp_path: Path, capfd: pytest.CaptureFixture[str]):
-    assert last_loss(tmp_path, 1) > 0
-    assert last_loss(tmp_path, 2) > 0
-    assert "reusing its mask" not in capfd.readouterr().err
-    file = tmp_path / "step-00000002" / MANIFEST_FILE
-    manifest = json.loads(file.read_text())
-    del manifest["counts_draws"]
-    file.write_text(json.dumps(manifest))
-    assert last_loss(tmp_path, 4) == 0
-    assert capfd.readouterr().err.count("reusing its mask") == 1
-    assert last_loss(tmp_path, 5) == 0, "saved by this release"

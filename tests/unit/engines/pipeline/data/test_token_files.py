@@ -64,11 +64,9 @@ def test_a_raw_file_of_wider_ids_needs_its_type(tmp_path, tokens, dtype, size):
 
 
 @pytest.mark.parametrize("vocabulary", [4, 65, 256, 50_000])
-def test_two_byte_ids_need_no_setting_and_keep_the_identity_of_their_array(tmp_path, vocabulary):
+def test_two_byte_ids_need_no_setting(tmp_path, vocabulary):
     (NARROW % vocabulary).astype(np.uint16).tofile(tmp_path / "a.bin")
     assert read(tmp_path / "a.bin") == (NARROW % vocabulary).tolist()
-    configs = (config_of("tokens", tmp_path / "a.bin", legacy=legacy) for legacy in (False, True))
-    assert len({build_dataset(config).identity() for config in configs}) == 1
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from elaswave.engines.pipeline.execution.loss import Loss, TargetCount, is_mean, sum_and_count_of, was_miscounted
+from elaswave.engines.pipeline.execution.loss import Loss, TargetCount, is_mean, sum_and_count_of
 from elaswave.errors import ConfigError
 
 
@@ -134,8 +134,3 @@ def test_a_sample_that_is_measured_alone_is_divided_by_what_counts_in_it():
     part = loss.part(LOGITS[:2], ROWS[:2])
     torch.testing.assert_close(part, F.mse_loss(LOGITS[:2], ROWS[:2]) / 4)
     assert loss.to_nominal(part.item()) == pytest.approx(F.mse_loss(LOGITS[:2], ROWS[:2], reduction="sum").item() / 72)
-
-
-def test_only_a_weighted_huber_loss_is_named_as_corrected():
-    assert was_miscounted(partial(F.huber_loss, weight=SHARES))
-    assert not any(map(was_miscounted, [F.huber_loss, nn.HuberLoss(), partial(F.l1_loss, weight=SHARES), sum]))

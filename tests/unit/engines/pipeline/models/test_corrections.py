@@ -1,6 +1,5 @@
 """Models train as their libraries train them, and a training that an earlier release began resumes with its weights."""
 
-import json
 from functools import partial
 
 import pytest
@@ -23,7 +22,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workloads.workload import WholeModel
 from elaswave.state.checkpoint.export import read_parameters
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
+from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.train import train
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
@@ -45,12 +44,6 @@ def naming(model_folder):
 
 def built_from(model_folder):
     return build_model(Model(name="transformers", path=str(model_folder), sequence_length=16), 1)
-
-
-def forget_release(checkpoint):
-    manifest = json.loads((checkpoint / MANIFEST_FILE).read_text())
-    del manifest["release"]
-    (checkpoint / MANIFEST_FILE).write_text(json.dumps(manifest))
 
 
 def save_with_head(folder, *, differs=True, is_pickled=False):
@@ -98,7 +91,7 @@ def test_the_export_of_a_script_keeps_a_separate_head(frozen, tmp_path):
     torch.testing.assert_close(exported(tmp_path / "saved" / "step-00000001").state_dict(), net.state_dict())
 
 
-def test_a_training_that_has_tied_a_stored_head_keeps_the_tie_for_good(tmp_path, monkeypatch, capfd):
+def test_a_training_that_has_tied_a_stored_head_keeps_the_tie_for_good(tmp_path, monkeypatch):
     save_with_head(tmp_path / "model")
     model = naming(tmp_path / "model")
     with monkeypatch.context() as earlier_release:
@@ -107,7 +100,6 @@ def test_a_training_that_has_tied_a_stored_head_keeps_the_tie_for_good(tmp_path,
         train(config_of(tmp_path / "saved", 1, *model))
     train(config_of(tmp_path / "saved", 2, *model))
     assert train(config_of(tmp_path / "saved", 3, *model)) == expected
-    assert capfd.readouterr().err.count("lm_head.weight stays tied") == 2
     checkpoint = tmp_path / "saved" / "step-00000003"
     assert torch.equal(exported(checkpoint).lm_head.weight, read_parameters(checkpoint)[EMBEDDING])
 
@@ -175,14 +167,11 @@ def train_shared_block(folder, steps, *, as_before=False):
         return job.loss
 
 
-def test_a_pipeline_module_with_separate_biases_keeps_them_and_is_told_of_its_loss_once(tmp_path, capfd):
+def test_a_pipeline_module_with_separate_biases_keeps_them(tmp_path):
     expected = train_shared_block(tmp_path / "whole", 3, as_before=True)
     train_shared_block(tmp_path / "saved", 1, as_before=True)
-    forget_release(tmp_path / "saved" / "step-00000001")
     train_shared_block(tmp_path / "saved", 2)
     assert train_shared_block(tmp_path / "saved", 3) == expected
-    told = capfd.readouterr().err
-    assert (told.count("labels of -100"), told.count("only their tied_weight_attr")) == (1, 2)
     train_shared_block(tmp_path / "new", 1)
     tied = {name for name in read_manifest(tmp_path / "new" / "step-00000001").shapes if "block" in name}
     assert tied == {"tied_modules.block.weight", "tied_modules.block.bias"}

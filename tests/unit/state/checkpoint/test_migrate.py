@@ -1,0 +1,115 @@
+"""What earlier releases have stored opens in today's form."""
+
+import importlib.util
+import io
+import json
+import pickle
+import re
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from support.corpora import config_of
+
+import elaswave
+from elaswave.config import Config
+from elaswave.continual.classp import CLASSP
+from elaswave.core.checkpoints import changed_settings
+from elaswave.core.identity import option_texts
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import migrate
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest, check_manifest, read_manifest
+
+STORED = Path(__file__).parents[3] / "compat/stored"
+ROWS = config_of("datasets", "here/rows.jsonl")
+
+
+def stored(folder: Path, config: Config, *, release: str | None = None, **data: object) -> Manifest:
+    """Write a manifest as a pipeline of a `release` did, which is empty before 0.6.0, and read it back."""
+    settings = config.model_dump(mode="json")
+    settings["data"] |= data
+    empty = {"scalars": {}, "shapes": {}, "versions": {}}
+    values = json.loads(Manifest(step=1, digest="0", num_parts=1, config=settings, corpus="then", **empty).to_json())
+    if release is not None:
+        del values[migrate.REVISION_KEY]
+        values["release"] = release
+    (folder / MANIFEST_FILE).write_text(json.dumps(values))
+    return read_manifest(folder)
+
+
+@pytest.mark.parametrize("path", sorted(STORED.glob(f"**/step-*/{MANIFEST_FILE}")), ids=lambda path: path.parts[-3])
+def test_a_stored_manifest_has_only_todays_settings_and_a_warning(path):
+    manifest = read_manifest(path.parent)
+    for section, settings in Config().model_dump().items():
+        assert manifest.config.get(section, {}).keys() <= settings.keys()
+    assert "differs from here on" in migrate.warning(manifest.rules)
+
+
+def test_a_checkpoint_of_this_release_has_no_warning(tmp_path):
+    assert migrate.warning(stored(tmp_path, ROWS).rules) == ""
+    assert migrate.loop_warning(migrate.marks(), world_size=2) == ""
+
+
+@pytest.mark.parametrize("old", [{"release": ""}, {"release": "0.6.0", "legacy": True}])
+def test_data_whose_tokens_were_corrected_is_known_by_the_names_of_its_files(old, tmp_path):
+    manifest = stored(tmp_path, ROWS, **old)
+    assert manifest.has_data("now", config_of("datasets", "moved/rows.jsonl"))
+    assert not manifest.has_data("now", config_of("datasets", "here/other.jsonl"))
+    assert check_manifest(manifest, ROWS, tmp_path) == ()
+
+
+@pytest.mark.parametrize(
+    ("config", "written"), [(ROWS, {}), (ROWS, {"release": "0.6.0", "legacy": False}), (Config(), {"release": ""})]
+)
+def test_all_other_data_is_known_by_its_digest(config, written, tmp_path):
+    manifest = stored(tmp_path, config, **written)
+    assert manifest.has_data("then", config)
+    assert not manifest.has_data("now", config)
+
+
+@pytest.mark.parametrize("config", [None, [], {"data": 1}, {"data": {"source": "text"}}])
+def test_a_malformed_config_in_a_manifest_is_refused_in_words(config, tmp_path):
+    (tmp_path / MANIFEST_FILE).write_text(json.dumps({"format": 1, "config": config}))
+    with pytest.raises(ConfigError, match="cannot be used"):
+        read_manifest(tmp_path)
+
+
+@pytest.mark.parametrize("old", migrate.MOVED)
+def test_an_old_name_leads_to_a_module_that_exists(old):
+    assert importlib.util.find_spec(migrate.new_name(old)) is not None
+
+
+def test_the_longest_moved_package_decides_and_other_names_stay():
+    assert migrate.new_name("elaswave.optim.classp.CLASSP") == "elaswave.continual.classp.CLASSP"
+    assert migrate.new_name("elaswave.runtime.build") == "elaswave.engines.pipeline.build"
+    assert migrate.new_name("elaswave.optimal") == "elaswave.optimal"
+
+
+def test_torch_opens_a_file_that_names_a_moved_module():
+    saved, old = io.BytesIO(), io.BytesIO()
+    torch.save(CLASSP, saved)
+    with zipfile.ZipFile(saved) as source, zipfile.ZipFile(old, "w") as target:
+        for name in source.namelist():
+            target.writestr(name, source.read(name).replace(b"elaswave.continual.classp", b"elaswave.optim.classp"))
+    old.seek(0)
+    assert torch.load(old, pickle_module=migrate, weights_only=False) is CLASSP
+
+
+def test_a_checkpoint_is_of_the_same_training_although_its_optimizer_has_moved():
+    member = SimpleNamespace(config=Config())
+    manifest = SimpleNamespace(made={"optimizer.class": "elaswave.lab.continual.classp.CLASSP"}, setting=lambda *_: 7)
+    assert not changed_settings(member, manifest, option_texts(CLASSP([torch.zeros(1)])))
+    assert changed_settings(member, manifest, option_texts(torch.optim.SGD([torch.zeros(1)])))
+
+
+def test_a_pickled_config_opens_whose_types_were_all_defined_in_the_schema():
+    config = elaswave.load_config(None, ['--data.switches=[{step = 2, source = "stdlib"}]'])
+    old, count = re.subn(rb"elaswave\.config\.\w+", b"elaswave.config.schema", pickle.dumps(config, protocol=0))
+    assert count > 20
+    assert pickle.loads(old) == config
+
+
+def test_the_snapshot_mode_of_a_pickled_config_opens():
+    assert pickle.loads(b"celaswave.config.layers\nSnapshotMode\n(Vstate\ntR.") == "state"
