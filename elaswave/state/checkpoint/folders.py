@@ -396,12 +396,12 @@ def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manife
     """
     for run in runs_before(run_folder, same_name=True):
         for folder in reversed(in_run_folder(run)):
-            if run_of(folder) is not None and not _is_same_training(folder, config, differs):
+            if run_of(folder) is not None and not fits(folder, config, differs):
                 break
             yield folder
 
 
-def _is_same_training(folder: Path, config: Config, differs: Callable[[Manifest], str]) -> bool:
+def fits(folder: Path, config: Config, differs: Callable[[Manifest], str] = lambda _: "") -> bool:
     """Return whether a checkpoint fits this config, and `differs` finds no sign that it is of another training."""
     try:
         manifest = read_manifest(folder)

@@ -93,7 +93,7 @@ def checkpoint_with_same_files(config: Config, run_folder: Path | None) -> Path 
     # Among earlier runs, only those of the same training count.
     is_searched = config.checkpoint.resume == folders.AUTO and not config.checkpoint.folder
     with contextlib.suppress(ConfigError, OSError):  # reported when the checkpoint is loaded
-        for checkpoint in _resumable(config, run_folder):
+        for checkpoint in folders.candidates(config.checkpoint.resume, config.checkpoint.folder, run_folder):
             with contextlib.suppress(ConfigError):
                 stored = settings_in(read_manifest(checkpoint).config)
                 is_same_training = not is_searched or _marks_of_training(stored) == _marks_of_training(present)
@@ -115,20 +115,6 @@ def _earlier_settings(config: Config, run_folder: Path | None) -> Iterator[Mappi
     if run_folder is not None:
         with contextlib.suppress(OSError, ValueError):
             yield json.loads((run_folder / CONFIG_FILE).read_bytes())
-    for checkpoint in _resumable(config, run_folder):
+    for checkpoint in folders.candidates(config.checkpoint.resume, config.checkpoint.folder, run_folder):
         with contextlib.suppress(ConfigError):
             yield read_manifest(checkpoint).config
-
-
-def _resumable(config: Config, run_folder: Path | None) -> Iterator[Path]:
-    """Yield the checkpoints that `checkpoint.resume` may refer to, the newest first."""
-    resume = config.checkpoint.resume
-    if not resume:
-        return
-    if resume != folders.AUTO:
-        yield folders.resolve(resume, run_folder)
-    elif config.checkpoint.folder:
-        yield from reversed(folders.list_checkpoints(folders.parse_path(config.checkpoint.folder)))
-    elif run_folder is not None:
-        for run in folders.runs_before(run_folder, same_name=True):
-            yield from reversed(folders.list_checkpoints(run / folders.SUBFOLDER))

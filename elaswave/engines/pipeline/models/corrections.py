@@ -24,17 +24,9 @@ def resumed_manifest(config: Config) -> Manifest | None:
 
     Every worker gets one of the same training, also a replacement.
     """
-    if not config.checkpoint.resume:
-        return None
-    run_folder = current_run_folder()
-    folder = folders.folder_of_job(config, run_folder)
-    written = [] if run_folder is None or folder is None else folders.list_checkpoints(folder, run_folder.name)
+    resume = config.checkpoint.resume
     with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
-        if written:
-            origin = written[-1]
-        elif config.checkpoint.resume == folders.AUTO:
-            origin = folders.find_resumable(config, run_folder, lambda manifest: "")
-        else:
-            origin = folders.resolve(config.checkpoint.resume, run_folder)
+        checkpoints = folders.candidates(resume, config.checkpoint.folder, current_run_folder())
+        origin = next((path for path in checkpoints if resume != folders.AUTO or folders.fits(path, config)), None)
         return None if origin is None else read_manifest(origin)
     return None
