@@ -2,7 +2,6 @@
 
 import os
 import socket
-import sys
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
@@ -15,7 +14,7 @@ from elaswave.base.releases import TRANSFORMERS_REMEDY, transformers_problem
 from elaswave.config import MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.config.training import Source
 from elaswave.engines.pipeline import footprint
-from elaswave.engines.pipeline.data import files, sources, text_files
+from elaswave.engines.pipeline.data import files, sources
 from elaswave.engines.pipeline.models.shape import shape_of
 from elaswave.engines.pipeline.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
@@ -72,18 +71,13 @@ def check_config(config: Config) -> None:
 
 
 def _check_source(config: Config, source: Source) -> None:
-    """Raise ConfigError unless a source's path leads to files that this user can read; warn of one that is no text."""
+    """Raise ConfigError unless a source's path leads to files that this user can read."""
     with sources.naming(source):
         paths = files.files_of(source.kind, path_or_bundled(source.path), files.EVERY_SPLIT, files.ignore)
     for path in paths:
         if not os.access(path, os.R_OK):
             why = "cannot be read by this user" if path.exists() else "no such file or folder"
             raise ConfigError(source.key, str(path), why)
-    first = paths[0]
-    if source.kind == "text" and not (
-        text_files.is_text(first) or text_files.wrapper_format(first) or config.data.encoding
-    ):
-        print(f"{source.key} = {source.path!r}: is not a text file; the model trains on its raw bytes", file=sys.stderr)
 
 
 def check_device(config: Config) -> None:

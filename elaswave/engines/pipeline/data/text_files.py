@@ -81,11 +81,14 @@ def is_text(file: Path) -> bool:
 
 
 def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
-    """Yield a file's bytes to train on, in pieces: a text as UTF-8, anything else unchanged.
+    """Yield a file's bytes to train on, in pieces: as UTF-8, or unchanged if the encoding is `BINARY`.
 
-    Raises as `open_text` does.
+    Raises ConfigError for a file that is no text, and as `open_text` does.
     """
-    if encoding == BINARY or not (encoding or wrapper_format(file) or is_text(file)):
+    if not (encoding or wrapper_format(file) or is_text(file)):
+        remedy = f"for token ids set data.source = 'tokens', for its raw bytes data.encoding = '{BINARY}'"
+        raise ConfigError("data.path", str(file), f"is no text; {remedy}")
+    if encoding == BINARY:
         with file.open("rb") as opened:
             yield from iter(partial(opened.read, READ_SIZE), b"")
     else:

@@ -75,6 +75,13 @@ def test_an_older_encoding_is_refused_or_named_or_learned_as_it_is(tmp_path):
         build_dataset(config("text", tmp_path / "a.txt", encoding="cp-1252"))
 
 
+def test_a_file_of_token_ids_is_not_taken_for_a_text(tmp_path):
+    np.arange(99, dtype=np.uint32).tofile(tmp_path / "a.bin")
+    with pytest.raises(ConfigError, match="is no text; for token ids"):
+        build_dataset(config("text", tmp_path / "a.bin"))
+    assert build_dataset(config("text", tmp_path / "a.bin", encoding="binary")).num_tokens == 4 * 99
+
+
 def test_a_folder_gives_every_text_whatever_it_is_called(tmp_path):
     for name in ("B.TXT", "a.text", "c.html", "d", "e.markdown"):
         (tmp_path / name).write_text(name[0] * 9)
