@@ -1,6 +1,7 @@
 """A layer of a model of transformers costs the same at any depth, and its block gets what the whole model gives it."""
 
 import cProfile
+import json
 import pstats
 from dataclasses import replace
 
@@ -8,8 +9,10 @@ import pytest
 import torch
 from support.lazy import Lazy, needs
 
+from elaswave.config import Model
 from elaswave.engines.pipeline.models.cutting import ModuleLayer, find_cuts, shell_of
-from elaswave.engines.pipeline.models.huggingface import CausalLM
+from elaswave.engines.pipeline.models.huggingface import CausalLM, from_path
+from elaswave.errors import ConfigError
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
 TOKENS = torch.arange(3, 27).view(2, 12)
@@ -59,3 +62,13 @@ def test_a_short_list_of_blocks_gives_the_bits_of_the_whole_one(kind, options, p
         return x
 
     assert torch.equal(logits_of(short), logits_of(replace(short, places={})))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "told"),
+    [({"num_hidden_layers": 10**6}, "has 1,000,000 blocks"), ({"vocab_size": 10**15}, "parameters exceed the memory")],
+)
+def test_an_absurd_model_is_refused(tmp_path, sizes, told):
+    (tmp_path / "config.json").write_text(json.dumps(config_of("llama", 2).to_dict() | sizes))
+    with pytest.raises(ConfigError, match=told):
+        from_path(Model(name="transformers", path=str(tmp_path)), has_weights=False)
