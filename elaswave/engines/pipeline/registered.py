@@ -6,6 +6,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from elaswave.engines.pipeline.data.place import DataPlace
 from elaswave.engines.pipeline.execution.gradient_stand_ins import GradientStandIns
 from elaswave.engines.pipeline.execution.stage import Stage
 from elaswave.state.zero.schema import UpdateRule
@@ -15,6 +16,7 @@ class RegisteredModel(Protocol):
     """The part of a `ModelHandle` that is called from below."""
 
     stage: Stage
+    place: DataPlace
     description: Mapping[str, Any]
     stand_ins: GradientStandIns
 

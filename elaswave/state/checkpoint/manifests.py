@@ -35,6 +35,7 @@ class Manifest:
         num_parts: number of files with tensors, one per worker at that time.
         scalars: state of the optimizer that is not per element; for a loop, the seed that its data depend on.
         corpus: identity of the data.
+        samples_read: of each source of the blend that the step has trained on; empty for other data.
         corpus_files: names that identify the data, too; only `migrate` sets them.
         versions: the versions of software that changes bits, such as torch.
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
@@ -61,6 +62,7 @@ class Manifest:
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
     attention: str = ""
+    samples_read: tuple[int, ...] = ()
     rules: int = migrate.REVISION
 
     def setting(self, section: str, key: str) -> Any:
@@ -89,9 +91,8 @@ def changed_code(stored: Mapping[str, str], present: Mapping[str, str]) -> list[
     return [name for name, digest in stored.items() if present.get(name, digest) != digest]
 
 
-INHERITING_VALUES = {
-    ("training", "denormals", Denormals.AUTO.value)
-}  # values with which a run does as the one before it
+# The values with which a run does as the one before it. No set, as a blend has no hash.
+INHERITING_VALUES = [("training", "denormals", Denormals.AUTO.value)]
 _MANIFEST_VALIDATOR = TypeAdapter(Manifest)
 
 

@@ -17,6 +17,8 @@ import re
 import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
+from fractions import Fraction
+from itertools import accumulate
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -78,6 +80,23 @@ def names_of_files(data: Mapping[str, Any]) -> tuple[str, ...]:
     return data["source"], *(Path(part["path"]).name for part in (data, *data.get("blend", ())))
 
 
+def _count_samples_of_blend(values: Stored) -> None:
+    """Count what the old order of a blend has read: each source took its share of what the earlier ones had left."""
+    data = values["config"].get("data", {})
+    tasks = [data | {"step": 1}, *data.get("switches", ())]
+    task = next((task for task in reversed(tasks) if task["step"] <= values["step"]), {})
+    if "samples_read" in values or not task.get("blend"):
+        return
+    positions = (values["step"] - task["step"] + 1) * values["config"]["training"]["train_batch_size"]
+    weights = [Fraction(str(float(part["weight"]))) for part in task["blend"]]
+    rests = list(accumulate(reversed(weights)))[::-1]
+    values["samples_read"] = []
+    for weight, rest in zip(weights, rests, strict=True):
+        share, whole = (weight / rest).as_integer_ratio()
+        values["samples_read"].append((positions * share + whole // 2) // whole)
+        positions -= values["samples_read"][-1]
+
+
 def _update_settings(values: Stored) -> None:
     """Drop the settings that are gone, and give newer ones the values that keep what the run has done."""
     config = values["config"]
@@ -89,7 +108,12 @@ def _update_settings(values: Stored) -> None:
 
 REMOVED_SETTINGS = (("data", "legacy"), ("snapshot", "mode"))
 FORMER_DEFAULTS = {"training": {"denormals": "keep"}}
-MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (_add_revision, _name_corrected_files, _update_settings)
+MANIFEST_STEPS: tuple[Callable[[Stored], None], ...] = (
+    _add_revision,
+    _name_corrected_files,
+    _count_samples_of_blend,
+    _update_settings,
+)
 
 
 def manifest(values: Stored) -> Stored:
@@ -97,7 +121,7 @@ def manifest(values: Stored) -> Stored:
     try:
         for step in MANIFEST_STEPS:
             step(values)
-    except (AttributeError, KeyError, TypeError) as error:
+    except (ArithmeticError, AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"an entry is missing or malformed: {error}") from error
     return values
 
