@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from elaswave.config import Config
-from elaswave.control.protocol.codec import from_json, to_json
+from elaswave.control.protocol.codec import from_json, to_json, validator_of
 from elaswave.core.choice import Choice, RecoveryEstimates, decide
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
@@ -20,6 +20,7 @@ from elaswave.run.event_fields import Slow
 ADMIT_S = 1.0  # assumed duration of admitting a spare, until one was measured
 SPARES_WORDS = 6  # number of integers in a member's `spares_report`
 StepTime = Callable[[Mapping[str, float]], float]  # slowdown factors by worker id -> duration of a step, in any unit
+validator_of(AgreedCosts)
 
 
 def spares_report(member: Member, step: int) -> list[int]:

@@ -15,7 +15,7 @@ from enum import StrEnum
 from typing import Any
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.control.protocol.codec import from_json, to_json
+from elaswave.control.protocol.codec import from_json, to_json, validator_of
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
 VERSION = 14  # both ends of a connection must have the same version
@@ -392,6 +392,9 @@ class Failed(Message):
     lasting: bool = False  # a restarted worker would fail with the same error
     bars_place: bool = False  # the others go on without it, and no spare may take its local rank
 
+
+for _kind in KINDS.values():
+    validator_of(_kind)
 
 TEXT_MAX = 4096
 ADDRESS_KEYS_MAX = 32

@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 import sys
 import zlib
 from dataclasses import replace
@@ -26,6 +27,12 @@ def test_there_is_a_sample_of_every_message():
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_messages_survive_the_wire(message):
     assert unpack(pack(message)) == message
+
+
+def test_a_file_name_that_is_not_utf8_survives_the_wire():
+    name = os.fsdecode(b"caf\xe9")
+    for message in (Turned(turn=Turn.ENDED, reason=name), Join(address={name: name})):
+        assert unpack(pack(message)) == message
 
 
 def test_the_address_of_a_member_survives_the_wire():
@@ -60,12 +67,14 @@ def broken(change):
         (encode(Pulse()) | {"more": 1}, "more"),
         (encode(Pulse()) | {"step": True}, "step"),
         (encode(Pulse()) | {"step": 1.5}, "step"),
-        (encode(Pulse()) | {"step": 2**70}, "out of range"),
+        (encode(Pulse()) | {"step": 2**63}, "step: .*less than or equal"),
+        (encode(Pulse()) | {"patience_s": float("inf")}, "patience_s: .*finite"),
+        (encode(Pulse()) | {"waiting": 1}, "waiting"),
         ({"kind": "Turned", "turn": "x", "reason": "", "worker_id": "", "is_deadlocked": False}, "turn"),
-        ({"kind": "Redirect", "hint": ["h"]}, "2 items"),
+        ({"kind": "Redirect", "hint": ["h"]}, "hint.1: Field required"),
         (broken(lambda p: p["node"].update(node_id="../../etc")), "12 hex digits"),
         (broken(lambda p: p["report"].update(workers={})), "report.workers"),
-        (broken(lambda p: p["view"]["members"][0].update(pid="1")), r"members\[0\].pid"),
+        (broken(lambda p: p["view"]["members"][0].update(pid="1")), r"members.0.pid"),
         (encode(Join(address={"a": "x" * 5000}, config_digest="", versions={})), "larger than"),
         (encode(Join(address={str(i): 1 for i in range(50)}, config_digest="", versions={})), "larger than"),
         (encode(Turned(turn=Turn.FENCED, reason="x" * 5000)), "longer than"),
