@@ -207,41 +207,17 @@ def host_id() -> str:
     return machine[:MACHINE_DIGITS] + network[:MACHINE_DIGITS]
 
 
-_TCP_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
-_STATE_LISTEN = "0A"
-
-
 def port_holder(port: int) -> str:
     """Describe the process that listens on a port by its PID, program and first argument.
 
     Other arguments may be secret. The text is empty if nobody listens, and for other users' processes.
     """
-    sockets = {f"socket:[{inode}]" for inode in _listening_inodes(port)}
-    if not sockets:
-        return ""
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdigit() and _has_open(folder, sockets):
-            program, *words = command_of(int(folder.name))
+    import psutil  # late, as every process imports this module at its start
+
+    for connection in psutil.net_connections("tcp"):
+        if connection.pid and connection.status == psutil.CONN_LISTEN and connection.laddr[1:] == (port,):
+            program, *words = command_of(connection.pid)
             positional = (word for before, word in pairwise(["", *words]) if not before.startswith("--"))
             first = next((word for word in positional if word and not word.startswith("-")), "")
-            return f"process {folder.name} ({f'{os.path.basename(program)} {first}'.strip()})"
+            return f"process {connection.pid} ({f'{os.path.basename(program)} {first}'.strip()})"
     return ""
-
-
-def _listening_inodes(port: int) -> Iterator[str]:
-    """Yield the inodes of the TCP sockets that listen on a port, from the kernel's tables in /proc."""
-    for table in _TCP_TABLES:
-        for line in (kernel_text(table) or "").splitlines()[1:]:
-            fields = line.split()  # 1: local address and port, 3: state, 9: inode
-            if fields[3] == _STATE_LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
-                yield fields[9]
-
-
-def _has_open(folder: Path, sockets: set[str]) -> bool:
-    """Return whether the process with this folder in /proc has one of the `sockets` open."""
-    with contextlib.suppress(OSError):
-        for descriptor in os.listdir(folder / "fd"):
-            with contextlib.suppress(OSError):
-                if os.readlink(folder / "fd" / descriptor) in sockets:
-                    return True
-    return False

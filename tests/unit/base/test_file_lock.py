@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import socket
 
 import pytest
 
@@ -28,10 +29,15 @@ def test_a_second_holder_waits_for_the_first(flock, tmp_path, monkeypatch):
     assert [*tmp_path.iterdir()] == [path]
 
 
-def test_the_lease_of_a_dead_holder_is_waited_for_once(tmp_path, monkeypatch):
+def test_the_lease_of_a_dead_holder_on_another_machine_runs_out(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", fail_with(errno.ENOSYS))
-    (tmp_path / "lock.lease-0").touch()
-    for lease_s in (0.1, 1000):
-        monkeypatch.setattr(file_lock, "LEASE_S", lease_s)
-        with locked(tmp_path / "lock", Deadline(30), "held"):
-            assert (tmp_path / "lock.lease-1").exists()
+    monkeypatch.setattr(file_lock, "LEASE_S", 0.2)
+    lease = tmp_path / "lock.lease"
+    with monkeypatch.context() as patch:
+        patch.setattr(socket, "gethostname", lambda: "elsewhere")
+        with locked(tmp_path / "lock", Deadline(0), "free"):
+            left_behind = lease.read_bytes()
+    assert b"elsewhere" in left_behind
+    lease.write_bytes(left_behind)
+    with locked(tmp_path / "lock", Deadline(30), "held"):
+        assert lease.read_bytes() != left_behind

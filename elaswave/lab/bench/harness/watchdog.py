@@ -3,9 +3,10 @@
 import os
 import signal
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import NamedTuple
+
+import psutil
 
 from elaswave.base.processes import cpu_seconds, io_bytes
 from elaswave.errors import BenchError
@@ -38,12 +39,8 @@ def has_progressed(before: Mapping[int, Usage], now: Mapping[int, Usage]) -> boo
 
 def _usages_from(pid: int) -> dict[int, Usage]:
     """Return by pid the usage of a process and of its descendants, whichever thread has started them."""
-    usages = {pid: Usage(cpu_seconds(pid), io_bytes(pid))}
-    with suppress(OSError):  # it has just ended
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            for child in children.read_text().split():
-                usages |= _usages_from(int(child))
-    return usages
+    family = [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
+    return {member: Usage(cpu_seconds(member), io_bytes(member)) for member in family}
 
 
 @contextmanager
@@ -52,9 +49,9 @@ def watchdog(progress: Progress, check_s: float = CHECK_S) -> Iterator[None]:
 
     An alarm signal does that, as benches fork and must have no threads.
 
-    It does nothing if the caller has an alarm of its own, or if the kernel lists no children.
+    It does nothing if the caller has an alarm of its own.
     """
-    if signal.getitimer(signal.ITIMER_REAL)[0] or not Path("/proc/thread-self/children").exists():
+    if signal.getitimer(signal.ITIMER_REAL)[0]:
         yield
         return
     usages = _usages_from(os.getpid())
