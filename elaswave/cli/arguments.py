@@ -11,7 +11,6 @@ from elaswave.config.loading import setting_names
 from elaswave.errors import ConfigError
 
 RUNS_HELP = "parent of all run folders (default: runs, and $ELASWAVE_RUNS)"
-NEVER_ABBREVIATED = ("--resume-args",)  # scripts have options such as --r
 TORCHRUN_OPTIONS = {
     **dict.fromkeys(("--nproc-per-node", "--nproc"), "--workers"),
     **{"--master-port": "--port", "--rdzv-id": "--name", "--log-dir": "--runs", "--module": "-m"},
@@ -34,10 +33,8 @@ class Parser(argparse.ArgumentParser):
             description=textwrap.fill(about, WIDTH),
             epilog=more,
             formatter_class=argparse.RawDescriptionHelpFormatter,
-            allow_abbrev=not settings,
+            allow_abbrev=False,
         )
-        self.register("type", int, _number_type(int, "a whole number"))
-        self.register("type", float, _number_type(float, "a number"))
         self._accepts_settings = settings
         self._words: list[str] = []
 
@@ -62,11 +59,9 @@ class Parser(argparse.ArgumentParser):
             else:
                 options.append(word)
         arguments, rest = self.parse_known_args(options)
-        self._refuse_torchrun_options(rest)
-        if unknown := self._unknown(rest):
-            word, instead = unknown[0]
-            remedy = f"did you mean {instead}?" if instead else "there is no such option; settings are --section.key"
-            raise ConfigError("command line", word, remedy)
+        if unknown := self._first_unknown(rest):
+            remedy = self._hint(unknown) or "there is no such option; settings are --section.key"
+            raise ConfigError("command line", unknown, remedy)
         return arguments, rest + settings
 
     def given_options(self, arguments: argparse.Namespace, *, besides: Collection[str]) -> list[str]:
@@ -79,44 +74,26 @@ class Parser(argparse.ArgumentParser):
                 words += [action.option_strings[0], str(value)]
         return words
 
-    def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Return the options that an abbreviation matches, except settings and those in `NEVER_ABBREVIATED`.
-
-        Otherwise argparse would call a script's own `--checkpoint` ambiguous.
-        """
-        matches = super()._get_option_tuples(option_string)  # each begins with (action, option string)
-        return [match for match in matches if "." not in match[1] and match[1] not in NEVER_ABBREVIATED]
-
     def error(self, message: str) -> NoReturn:
-        """Exit with status 2 and a single line, which suggests the right spelling of unknown options."""
-        # Among the words of a command with a script, only those that the message names are not the script's own.
-        self._refuse_torchrun_options(self._words if self._accepts_settings else message.split())
-        corrections = [f"{instead} in place of {word}" for word, instead in self._unknown(self._words) if instead]
-        text = (
-            f"{message}; did you mean {', '.join(corrections)}?"
-            if corrections
-            else f"{message}; see: {self.prog} --help"
-        )
-        self.exit(2, f"elaswave: error: {text.removeprefix('argument ')}\n")
+        """Exit with status 2 and a single line, which has a hint for the first unknown option."""
+        hint = self._hint(self._first_unknown(self._words)) or f"see: {self.prog} --help"
+        self.exit(2, f"elaswave: error: {message.removeprefix('argument ')}; {hint}\n")
 
-    def _refuse_torchrun_options(self, words: Sequence[str]) -> None:
-        """Exit with status 2 if a command that has `--workers` got an option of torchrun, and say what to do."""
-        options = self._option_string_actions
-        for name, _ in self._unknown(words):
-            counterpart = TORCHRUN_OPTIONS.get(name.replace("_", "-"))
-            if counterpart is not None and "--workers" in options:
-                with_torchrun = "leave it out, or start the job with torchrun --rdzv-backend=elaswave"
-                remedy = f"use {counterpart}" if counterpart in options else with_torchrun
-                self.exit(2, f"elaswave: error: {name} is an option of torchrun; {remedy}\n")
-
-    def _unknown(self, words: Sequence[str]) -> list[tuple[str, str]]:
-        """Return the unknown options among the words, each with the most similar known one or an empty text."""
+    def _first_unknown(self, words: Sequence[str]) -> str:
+        """Return the name of the first long option among the words that this parser lacks; empty if there is none."""
         names = (word.partition("=")[0] for word in words if word.startswith("--") and word != "--")
-        options = [*self._option_string_actions]
-        unknown = [name for name in names if name not in options]
-        if self.allow_abbrev:
-            unknown = [name for name in unknown if not any(option.startswith(name) for option in options)]
-        return [(name, self._closest(name.removeprefix("--"))) for name in unknown]
+        return next((name for name in names if name not in self._option_string_actions), "")
+
+    def _hint(self, unknown: str) -> str:
+        """Return what to write in place of an unknown option, which may be torchrun's; empty if nothing is near."""
+        options = self._option_string_actions
+        counterpart = TORCHRUN_OPTIONS.get(unknown.replace("_", "-"))
+        if counterpart is not None and "--workers" in options:
+            with_torchrun = "leave it out, or start the job with torchrun --rdzv-backend=elaswave"
+            remedy = f"use {counterpart}" if counterpart in options else with_torchrun
+            return f"{unknown} is an option of torchrun; {remedy}"
+        closest = unknown and self._closest(unknown.removeprefix("--"))
+        return closest and f"did you mean {closest} in place of {unknown}?"
 
     def _closest(self, name: str) -> str:
         """Return a setting with this name in any section, or else the most similar option or setting, if any."""
@@ -130,21 +107,9 @@ class Parser(argparse.ArgumentParser):
 def int_at_least(least: int) -> Callable[[str], int]:
     """Return an argparse type for a whole number of at least `least`. The argument's default may be lower."""
 
-    def read(word: str) -> int:
-        if (number := _number_type(int, "a whole number")(word)) < least:
+    def integer(word: str) -> int:  # argparse names this function if the word is no number
+        if int(word) < least:
             raise argparse.ArgumentTypeError(f"give at least {least} in place of {word}")
-        return number
+        return int(word)
 
-    return read
-
-
-def _number_type(kind: Callable[[str], Any], description: str) -> Callable[[str], Any]:
-    """Return an argparse type that converts with `kind`, and on failure says that the word is not `description`."""
-
-    def read(word: str) -> Any:
-        try:
-            return kind(word)
-        except ValueError:
-            raise argparse.ArgumentTypeError(f"{word!r} is not {description}") from None
-
-    return read
+    return integer
