@@ -72,7 +72,7 @@ clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server, ku
 	@PYTHONPATH=tests $(BIN)/python -m support.clusters --folder '$(CLUSTERS)' '$(ONLY)'
 
 automodel: .venv/.stamp-dev .venv/.stamp-automodel  ## test with NeMo Automodel, which needs a transformers of its own
-	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=$(CURDIR)/.venv/automodel/site-packages $(BIN)/python -m pytest -m slow tests/equivalence/test_automodel.py
+	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=$(CURDIR)/.venv/automodel/site-packages $(BIN)/python -m pytest -m slow tests/equivalence/integrations/test_automodel.py
 
 cuda: .venv/.stamp-dev .venv/.stamp-cuda .venv/.stamp-automodel  ## kill workers of torch's CUDA build, without a GPU; ONLY picks some
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -n 2 -m slow -k "$(ANY_OF_ONLY)" tests/cuda

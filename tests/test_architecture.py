@@ -265,5 +265,5 @@ def test_ci_has_every_test_that_the_list_of_promises_names():
 
 def test_no_helper_hides_a_module_of_python() -> None:
     """Scripts among the helpers have them all at the head of their path, and so has all that they import."""
-    names = {path.stem for path in (ROOT / "tests/support").iterdir()}
+    names = {path.stem for folder in ("support", "support/scripts") for path in (ROOT / "tests" / folder).iterdir()}
     assert not names & sys.stdlib_module_names

@@ -3,9 +3,9 @@
 They reach their job and the launcher through `interface/`; see docs/extending.md. `launch/unedited/` puts them into
 scripts that don't import elaswave.
 
-docs/differences.md says where a script differs from one under torchrun. `tests/equivalence/test_adapter_contract.py`
-compares weights, counts and logged numbers with those of the stock libraries, with a kill, a stop and a resume. These
-things are tested to be the same, for all four frameworks:
+docs/differences.md says where a script differs from one under torchrun.
+`tests/equivalence/integrations/test_adapter_contract.py` compares weights, counts and logged numbers with those of the
+stock libraries, with a kill, a stop and a resume. These things are tested to be the same, for all four frameworks:
 
 - `drop_last` drops the samples that don't fill a batch on every worker, for data with a length and torch's own
   `BatchSampler`.

@@ -3,10 +3,10 @@
 import re
 
 import pytest
-from support import automodel_data, titan_data
 from support.cuda.course import KILL_AT, STEPS
 from support.cuda.jobs import LATE_DRIVER, MARKS, TIMEOUT_S, in_window, run_job
 from support.cuda.machine import HERE, TESTS
+from support.frameworks import automodel_data, titan_data
 
 pytestmark = [*MARKS, pytest.mark.timeout(4 * TIMEOUT_S)]
 AUTOMODEL = TESTS.parent / ".venv/automodel/site-packages"
@@ -33,7 +33,7 @@ def check_kill(folder, words, logged, mishaps, packages=(), **options):
 def test_torchtitan(tmp_path):
     titan_data.write_data(tmp_path)
     sizes = f"--training.steps={STEPS}", "--training.global_batch_size=4"
-    words = [HERE / "titan_script.py", "--module=support.titan_recipes", "--config=llama", *sizes]
+    words = [HERE / "titan_script.py", "--module=support.frameworks.titan_recipes", "--config=llama", *sizes]
     check_kill(
         tmp_path,
         words,

@@ -20,7 +20,7 @@ from elaswave.faults.hosts import Hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-OWN_LOOP, UNEDITED = (str(ROOT / f"tests/support/{name}_script.py") for name in ("cluster", "resharding"))
+OWN_LOOP, UNEDITED = (str(ROOT / f"tests/support/scripts/{name}_script.py") for name in ("cluster", "resharding"))
 CUT_S = 60.0
 RESULT = re.compile(r"^(?:bits|loss) \S+$", re.MULTILINE)
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from support import continual_script
-from support.continual_script import MEASURED_STEPS, MEASURING, TASK_STEPS
 from support.lazy import needs
+from support.scripts import continual_script
+from support.scripts.continual_script import MEASURED_STEPS, MEASURING, TASK_STEPS
 from support.training import Starter, fault, run_unedited
 
 pytestmark = needs("transformers", "transformers")

@@ -10,7 +10,7 @@ from support.training import fault
 
 from elaswave.reports.comparison import compare
 
-SCRIPT = str(ROOT / "tests/support/fused_attention_script.py")
+SCRIPT = str(ROOT / "tests/support/scripts/fused_attention_script.py")
 slow = pytest.mark.slow
 
 

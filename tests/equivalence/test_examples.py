@@ -49,7 +49,7 @@ def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starte
     if name == "images.py":
         script.append(f"--save={tmp_path / 'best.pt'}")
     if name == "facts.py":
-        from support.tiny_gpt2 import save_tiny_gpt2
+        from support.frameworks.tiny_gpt2 import save_tiny_gpt2
 
         script.append(f"--model={save_tiny_gpt2(tmp_path / 'model')}")
     faults = "".join(fault(*kill) for kill in kills)

@@ -14,7 +14,7 @@ from support.warm import TORCHRUN_THERE
 from elaswave.faults.hosts import Hosts, address
 
 ACCELERATE = str(Path(sys.executable).with_name("accelerate"))
-SCRIPT = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
+SCRIPT = [str(ROOT / "tests/support/scripts/around_training_script.py"), "accelerate", "12"]
 KILL = {"DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()"}
 QUESTIONNAIRE = """
 compute_environment: LOCAL_MACHINE

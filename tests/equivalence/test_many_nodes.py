@@ -19,7 +19,7 @@ from elaswave.faults.checker import check, digests, violations
 from elaswave.reports.runs import read_history
 from elaswave.reports.summary import build_report
 
-SCRIPT = str(ROOT / "tests/support/wrong_script.py")
+SCRIPT = str(ROOT / "tests/support/scripts/wrong_script.py")
 RESUMES = ["--checkpoint.every_steps=4", "--checkpoint.resume=auto"]
 slow = pytest.mark.slow
 

@@ -53,7 +53,7 @@ def test_a_phase_that_the_engine_lacks_ends_an_unedited_script_before_its_first_
 def test_a_loop_reaches_all_its_phases(script: str, what: str, job: TrainJob, tmp_path: Path):
     (tmp_path / "faults.toml").write_text(everywhere(LOOP_MODEL_NAME))
     environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "4"}
-    agent = job.torchrun(4, command=[str(ROOT / "tests/support" / script), what], environment=environment)
+    agent = job.torchrun(4, command=[str(ROOT / "tests/support/scripts" / script), what], environment=environment)
     assert job.ended(agent) == 0, job.story()
     assert {event.phase for event in job.history().faults} == points_of(LOOP_MODEL_NAME)
 
@@ -61,8 +61,8 @@ def test_a_loop_reaches_all_its_phases(script: str, what: str, job: TrainJob, tm
 @needs("deepspeed", "deepspeed")
 @pytest.mark.slow
 def test_a_deepspeed_engine_reaches_all_its_phases(folder: Path):
-    starter = Starter("support.deepspeed_warm")
-    options = {"module": "support.deepspeed_script", "overrides": ("--run.name", "stage-1"), "replace": False}
+    starter = Starter("support.frameworks.deepspeed_warm")
+    options = {"module": "support.scripts.deepspeed_script", "overrides": ("--run.name", "stage-1"), "replace": False}
     try:
         with MiniJob(starter, folder, steps=4, workers=3, faults=everywhere(DEEPSPEED_MODEL_NAME), **options) as job:
             history = job.wait(200)

@@ -8,7 +8,7 @@ import pytest
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
 
-SCRIPT = str(ROOT / "tests/support/checkpoint_reads_script.py")
+SCRIPT = str(ROOT / "tests/support/scripts/checkpoint_reads_script.py")
 PIPELINE = ("--training.steps=2", "--training.train_batch_size=12", "--training.micro_batch_size=2")
 BITS = re.compile(r"bits (\w{64})")
 

@@ -19,7 +19,7 @@ SETTINGS = ["--training.steps=60", "--training.train_batch_size=16", "--training
 
 
 def command(how: str, *settings: str) -> Sequence[str]:
-    return [str(ROOT / "tests/support/leaving_script.py"), how, *SETTINGS, "--run.progress=false", *settings]
+    return [str(ROOT / "tests/support/scripts/leaving_script.py"), how, *SETTINGS, "--run.progress=false", *settings]
 
 
 def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):

@@ -179,12 +179,12 @@ OWN = [
 def test_a_script_of_ones_own_survives_a_kill(job: TrainJob, tmp_path: Path):
     """Though somebody edits it while the job runs."""
     alone, script = TrainJob(tmp_path / "alone"), tmp_path / "mine.py"
-    script.write_text((ROOT / "tests/support/own_script.py").read_text())
+    script.write_text((ROOT / "tests/support/scripts/own_script.py").read_text())
     try:
         modes = ["--parallelism.stages=2"]
         job.torchrun(2, command=[str(script), *OWN, *modes])
         alone.hurry()
-        alone.torchrun(1, command=[str(ROOT / "tests/support/own_script.py"), *OWN])
+        alone.torchrun(1, command=[str(ROOT / "tests/support/scripts/own_script.py"), *OWN])
         pids = job.wait_size(2)
         job.wait_running(1, 2)
         since = job.poll()
@@ -213,7 +213,7 @@ def test_a_job_that_is_short_of_workers_says_so_and_goes_on_with_more(job: Train
 @pytest.mark.slow
 def test_workers_that_do_not_fit_are_told_why_and_the_others_go_on(job: TrainJob, fault_free: dict[int, str]):
     good = job.torchrun(1, "1:8")
-    other_torch = [str(ROOT / "tests/support/other_torch.py"), "--config", str(job.config)]
+    other_torch = [str(ROOT / "tests/support/scripts/other_torch.py"), "--config", str(job.config)]
     job.wait_running(1, 1)
     told = {
         job.torchrun(1, "1:8", command=job.command("--training.seed=8")): "training.seed is 8 here, ",

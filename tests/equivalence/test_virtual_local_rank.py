@@ -48,7 +48,7 @@ def test_an_unedited_script_keeps_its_workers_and_reads_its_virtual_rank(job: Tr
         "DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()",
         "AFTER": "print('has', *map(os.environ.get, ['RANK', 'CUDA_VISIBLE_DEVICES']), os.environ['LOCAL_RANK'])",
     }
-    command = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
+    command = [str(ROOT / "tests/support/scripts/around_training_script.py"), "accelerate", "12"]
     agent = job.torchrun(2, options=["--virtual-local-rank"], command=command, environment=ENVIRONMENT | code)
     assert job.ended(agent) == 0, job.story()
     assert (job.folder / "died").exists()

@@ -21,7 +21,7 @@ from elaswave.reports.top_screen import screen
 from elaswave.run.event_files import Follower
 from elaswave.state.checkpoint import folders
 
-SCRIPT = str(ROOT / "tests/support/wrong_script.py")
+SCRIPT = str(ROOT / "tests/support/scripts/wrong_script.py")
 EACH_STEP = "--elasticity.recheck=1"
 slow = pytest.mark.slow
 
@@ -91,7 +91,7 @@ def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job
 @pytest.mark.slow
 def test_checked_steps_need_no_more_memory_than_others(job: TrainJob):
     """With one batch for each worker, and with two; steps that are powers of two compute a batch twice in any case."""
-    agent = job.torchrun(2, command=[str(ROOT / "tests/support/counting_script.py")])
+    agent = job.torchrun(2, command=[str(ROOT / "tests/support/scripts/counting_script.py")])
     assert job.ended(agent) == 0, job.story()
     checked = {commit.step for commit in job.history().commits if commit.rechecked}
     for report in map(json.loads, re.findall(r"\{.*\}", job.output(agent))):
@@ -336,7 +336,7 @@ def train_layers(job: TrainJob, workers: int, *settings: str, fault: str = "", s
         (job.folder / "faults.toml").write_text(f'[[fault]]\nwhat = "wrong"\nranks = [1]\n{fault}\n')
     command = job.command("--training.steps=24", *settings)
     if "HABIT" in environment:
-        command[:2] = [str(ROOT / "tests/support/wrong_layers.py")]
+        command[:2] = [str(ROOT / "tests/support/scripts/wrong_layers.py")]
     agent = job.torchrun(workers, command=command, environment=environment)
     assert job.ended(agent, timeout_s=120) == status, job.story()
     return job.output(agent)

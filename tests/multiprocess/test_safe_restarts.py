@@ -16,7 +16,7 @@ from elaswave.cli import check, inject, report, top
 from elaswave.errors import ConfigError
 from elaswave.reports.runs import read_history
 
-SCRIPT = str(Path(__file__).parents[1] / "support" / "restarting_script.py")
+SCRIPT = str(Path(__file__).parents[1] / "support/scripts/restarting_script.py")
 FORKED = {"ELASWAVE_FORK_SERVER": "1"}
 RESUMES = {"ELASWAVE_RESUME_ARGS": "--resume {step}"}
 STOPPED = "restarted without loading its checkpoint of step 10"

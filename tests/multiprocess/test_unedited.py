@@ -16,7 +16,7 @@ from support.warm import Process
 
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
-SCRIPT = Path(__file__).parents[1] / "support" / "ddp_script.py"
+SCRIPT = Path(__file__).parents[1] / "support/scripts/ddp_script.py"
 FORKED = {"ELASWAVE_FORK_SERVER": "1"}
 SEVERAL = "start-0-1,backward-1-1,save-2-0,forward-3-2,end-4-0"
 GROUP = "import os, torch.distributed as dist\ndist.init_process_group('gloo')\n"

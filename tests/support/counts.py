@@ -23,7 +23,7 @@ from elaswave.run.events import Kind
 Counts = dict[str, dict[str, int]]
 """By window and figure, the sum over the workers."""
 
-SCRIPT = "support.counts_script"
+SCRIPT = "support.scripts.counts_script"
 RECORD = ROOT / "tests/equivalence/counts.json"
 RECORDS_ANEW = "RECORD_COUNTS"
 HOW_TO_RECORD = f"{RECORDS_ANEW}=1 .venv/bin/python -m pytest tests/equivalence/test_counts.py"

@@ -4,7 +4,7 @@ import importlib.util
 import sys
 
 import torch._dynamo  # noqa: F401
-from support import counts_script
+from support.scripts import counts_script
 
 import elaswave.engines.loop.engine
 import elaswave.engines.pipeline.optimizer_handle

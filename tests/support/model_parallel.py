@@ -6,7 +6,7 @@ from pathlib import Path
 from support.torchrun_job import ROOT, TrainJob
 from support.warm import Process
 
-SCRIPT = str(ROOT / "tests/support/model_parallel_script.py")
+SCRIPT = str(ROOT / "tests/support/scripts/model_parallel_script.py")
 BITS = re.compile(r"^bits (\w+)$", re.MULTILINE)
 STEP = re.compile(r"^step (\d+) loss (\S+) norm (\S+)$", re.MULTILINE)
 

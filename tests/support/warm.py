@@ -28,7 +28,13 @@ OF_EVERY_JOB = ("elaswave.launch.agent.local_agent", "elaswave.control.service.n
 OF_EVERY_JOB += ("elaswave.state.checkpoint.tensors",)
 TRAINER = ("transformers.trainer", "deepspeed")  # accelerate imports the second one where it is installed
 FRAMEWORKS = ("transformers.models.llama.modeling_llama", "datasets", "lightning")
-FRAMEWORKS += ("trl.SFTTrainer", "trl.DPOTrainer", "trl.RewardTrainer", "support.titan_on_cpu", "support.titan_recipes")
+FRAMEWORKS += (
+    "trl.SFTTrainer",
+    "trl.DPOTrainer",
+    "trl.RewardTrainer",
+    "support.frameworks.titan_on_cpu",
+    "support.frameworks.titan_recipes",
+)
 """Imported ahead for `TORCHRUN_FRAMEWORKS`, and so for the workers that it forks."""
 ENVIRONMENT = {
     "PYTHONPATH": f"{TESTS.parent}:{TESTS}",

@@ -1,8 +1,8 @@
 """The generator of scripts draws all that it knows, and writes valid Python."""
 
 import pytest
-from support import generated_scripts as generator
-from support.generated_scripts import draw_script, text_of
+from support.frameworks import generated_scripts as generator
+from support.frameworks.generated_scripts import draw_script, text_of
 
 SCRIPTS = [draw_script(seed) for seed in range(100)]
 SHARDED = [draw_script(generator.FIRST_SHARDED + seed) for seed in range(50)]

@@ -23,7 +23,7 @@ RESULT = re.compile(r"^(?:bits|loss) \S+$", re.MULTILINE)
 SCRIPTS = {
     "own-loop": [str(Path(__file__).with_name("loop_script.py"))],
     "trainer": [str(Path(__file__).with_name("trainer_script.py"))],
-    "unedited-ddp": [str(ROOT / "tests/support/resharding_script.py"), "ddp", "500"],
+    "unedited-ddp": [str(ROOT / "tests/support/scripts/resharding_script.py"), "ddp", "500"],
 }
 """Each prints `step N ...` lines and a last line with its result, and is slow until its folder has a file `hurry`."""
 

@@ -13,7 +13,7 @@ from support.clusters.s3 import stop
 
 from elaswave.launch.launch_settings import free_port
 
-SAVING_SCRIPT = ROOT / "tests/support/saving_script.py"
+SAVING_SCRIPT = ROOT / "tests/support/scripts/saving_script.py"
 PIPELINE = ["--training.steps=8", "--training.train_batch_size=8", "--training.micro_batch_size=2"]
 RCLONE_CACHE = ["--vfs-cache-mode=full", "--dir-cache-time=10s", "--vfs-write-back=1s"]
 

@@ -4,7 +4,7 @@ import sys
 
 import deepspeed
 from support.cuda import course
-from support.deepspeed_script import SETTINGS, batch, make_net
+from support.scripts.deepspeed_script import SETTINGS, batch, make_net
 from torch.nn.functional import cross_entropy
 
 from elaswave.integrations.deepspeed import elastic

@@ -5,7 +5,7 @@ import sys
 
 import torch
 from support.cuda import course
-from support.noisy_kernel import add_noise
+from support.models.noisy_kernel import add_noise
 from torch import nn
 from torch.utils.data import DataLoader
 

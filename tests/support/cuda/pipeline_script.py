@@ -3,7 +3,7 @@
 import sys
 
 from support.cuda import course
-from support.pretrained_script import make_model, make_samples
+from support.scripts.pretrained_script import make_model, make_samples
 
 import elaswave as ew
 from elaswave.config import from_mapping

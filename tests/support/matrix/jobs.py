@@ -144,7 +144,7 @@ def _results(output: str) -> set[str]:
 def restarted_ddp(environment: Path, folder: Path) -> None:
     """A script that keeps its processes starts again from its own checkpoint."""
     for name, kills in (("undisturbed", "none"), ("killed", "backward-2-1")):
-        succeed(environment, folder / name, ["run", "--workers=2", str(SUPPORT / "ddp_script.py"), ".", kills])
+        succeed(environment, folder / name, ["run", "--workers=2", str(SUPPORT / "scripts/ddp_script.py"), ".", kills])
     if not (folder / "killed/backward-2-1").exists():
         raise JobFailure(f"nobody was killed; see {folder}")
     program = (
@@ -168,17 +168,17 @@ def _script(name: str, *arguments: str) -> list[str]:
 
 
 LAYERS = [str(ROOT / "configs/train/gpt_tiny.toml"), "--training.steps=6", "--parallelism.stages=2"]
-DEEPSPEED = _script("deepspeed_script.py", f"--config={SUPPORT / 'matrix/deepspeed.toml'}")
+DEEPSPEED = _script("scripts/deepspeed_script.py", f"--config={SUPPORT / 'matrix/deepspeed.toml'}")
 JOBS: dict[str, Callable[[Path, Path], None]] = {
     "doctor": doctor,
     "loop": ElasticJob("run", _script("matrix/loop_script.py"), [4, 10]),
     "sharded": ElasticJob("run", _script("matrix/sharded_script.py"), [3], workers=3),
     "layers": ElasticJob("launch", LAYERS, [3], awaits_replacement=False, workers=4),
     "deepspeed": ElasticJob("run", DEEPSPEED, [4], awaits_replacement=False, compare=same_losses),
-    "transformers": ElasticJob("run", _script("transformers_script.py", "out"), [7]),
-    "accelerate": ElasticJob("run", _script("accelerate_script.py", "out"), [8]),
-    "lightning": ElasticJob("run", _script("lightning_script.py", "trainer", "out"), [12]),
+    "transformers": ElasticJob("run", _script("scripts/transformers_script.py", "out"), [7]),
+    "accelerate": ElasticJob("run", _script("scripts/accelerate_script.py", "out"), [8]),
+    "lightning": ElasticJob("run", _script("scripts/lightning_script.py", "trainer", "out"), [12]),
     # The survivor runs the body of a loop for both, which counts by `enumerate` and ends by `break`.
-    "fabric": ElasticJob("run", _script("main_lost_script.py", "fabric", "out"), [3], awaits_replacement=False),
+    "fabric": ElasticJob("run", _script("scripts/main_lost_script.py", "fabric", "out"), [3], awaits_replacement=False),
     "ddp": restarted_ddp,
 }

@@ -162,7 +162,7 @@ def test_all_targets_are_there():
     command = [
         sys.executable,
         "-c",
-        f"import support.titan_on_cpu; from elaswave.base.patches import *; print({missing})",
+        f"import support.frameworks.titan_on_cpu; from elaswave.base.patches import *; print({missing})",
     ]
     done = subprocess.run(
         command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=True, timeout=250

@@ -83,7 +83,7 @@ def test_under_other_launchers_the_job_refuses_it(monkeypatch):
 
 
 def test_a_transformers_that_fails_with_the_oldest_torch_is_refused(monkeypatch):
-    script = [str(ROOT / "tests/support/transformers_script.py")]
+    script = [str(ROOT / "tests/support/scripts/transformers_script.py")]
     for torch_version, version in (("2.7.1", "5.25.0"), ("2.8.0", "5.20.0")):
         install_torch(torch_version, monkeypatch, version)
         preflight.check_torch(script)

@@ -4,7 +4,7 @@ import math
 
 import pytest
 import torch
-from support.two_teachers import Errors, first_task, of_minimum, second_task
+from support.models.two_teachers import Errors, first_task, of_minimum, second_task
 
 from elaswave.continual import binary
 from elaswave.lab.bench.continual_learning.binary_nets import BETA, FIRST_ALPHA, THEORY

@@ -4,8 +4,8 @@ import copy
 
 import pytest
 import torch
-from support.continual_script import language_model, trainer_arguments
 from support.lazy import needs
+from support.scripts.continual_script import language_model, trainer_arguments
 
 from elaswave.continual.ewc import ElasticWeights, mean_squares
 from elaswave.errors import ConfigError

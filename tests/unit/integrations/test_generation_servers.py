@@ -15,7 +15,7 @@ import pytest
 import requests
 import support.fake_vllm  # noqa: F401
 import torch
-from support.generation_servers import COMPLETIONS, StandInServer
+from support.frameworks.generation_servers import COMPLETIONS, StandInServer
 from support.lazy import Lazy, needs
 
 import elaswave as ew

@@ -84,7 +84,7 @@ def test_cast_and_fused_weights_are_those_of_a_plain_load(pretrained, tmp_path: 
 
 def test_a_framework_that_sees_no_sharding_holds_no_weights(pretrained, tmp_path: Path, monkeypatch):
     """axolotl asks by variables and loads before it makes its arguments; LLaMA-Factory names a GPU, and casts."""
-    from support.pretrained_script import make_model
+    from support.scripts.pretrained_script import make_model
     from transformers import AutoModelForCausalLM
 
     make_model("llama").half().save_pretrained(tmp_path / "model")

@@ -162,7 +162,7 @@ def test_optimizer_sections_train_as_deepspeed_does(tmp_path):
         )
     ]
     output = tmp_path / "weights.json"
-    done = warm.run(["-m", "support.deepspeed_plain", "sections", "", str(output), json.dumps(configs)], 200)
+    done = warm.run(["-m", "support.frameworks.deepspeed_plain", "sections", "", str(output), json.dumps(configs)], 200)
     assert done.returncode == 0, done.stderr
     for config, expected in zip(configs, json.loads(output.read_text()), strict=True):
         sharding = read_zero(config)

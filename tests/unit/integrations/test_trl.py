@@ -11,14 +11,18 @@ import pytest
 import support.fake_vllm  # noqa: F401
 import torch
 from support.combinations import slow
-from support.generation_servers import StandInServer
+from support.frameworks.generation_servers import StandInServer
 from support.lazy import Lazy, needs
 
 from elaswave.base.log import Notices, log
 from elaswave.errors import ConfigError
 
 pytestmark = [needs("dev", "trl", "peft"), pytest.mark.filterwarnings("ignore")]
-script, door, datasets = Lazy("support.trl_script"), Lazy("elaswave.integrations.transformers"), Lazy("datasets")
+script, door, datasets = (
+    Lazy("support.scripts.trl_script"),
+    Lazy("elaswave.integrations.transformers"),
+    Lazy("datasets"),
+)
 COMPARABLE = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "dropout": 0.0}
 
 

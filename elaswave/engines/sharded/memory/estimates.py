@@ -5,7 +5,8 @@ The check before the first step and `elaswave plan` both go by these formulas.
 NCCL takes memory for direct sends within a node. By an estimate from its source, that is 0.4 GB for each peer, so 2.8
 GB on eight GPUs. It is counted, but refuses no job. A checkpoint is first copied on the device, in memory that the
 worker has never needed, and then to the host during the next steps; what doesn't fit is copied to the host at once.
-`tests/equivalence/test_sharded_memory.py` compares a worker's peak with plain FSDP2's, with 16 layers on four workers.
+`tests/equivalence/sharded/test_sharded_memory.py` compares a worker's peak with plain FSDP2's, with 16 layers on
+four workers.
 """
 
 from dataclasses import dataclass

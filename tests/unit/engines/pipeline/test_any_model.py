@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import torch
 from support.optimizing import run_attempts
-from support.unseeded import Points
+from support.scripts.unseeded import Points
 from torch import nn
 from torch.nn import functional
 

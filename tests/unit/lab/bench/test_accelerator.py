@@ -1,4 +1,4 @@
-"""The checks of a GPU, without one; `equivalence/test_devices.py` runs them on a pretended accelerator."""
+"""The checks of a GPU, without one; `equivalence/pipeline/test_devices.py` runs them on a pretended accelerator."""
 
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.tiny_gpt2 import save_tiny_gpt2
+from support.frameworks.tiny_gpt2 import save_tiny_gpt2
 
 from elaswave.continual.classp import CLASSP
 from elaswave.continual.ewc import mean_squares

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from support.restyling import TOKENS, Painter, Reader
+from support.models.restyling import TOKENS, Painter, Reader
 
 from elaswave.continual.generator import Objective, Restyling, semantic_variations, trainable_copy
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from support.alone import joined
-from support.growing import Growing
+from support.models.growing import Growing
 from torch import nn
 from torch.utils.data import DataLoader
 

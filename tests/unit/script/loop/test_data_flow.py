@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 import torch
-from support.noisy_kernel import add_noise
+from support.models.noisy_kernel import add_noise
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from support.corpora import config_of
+from support.models.corpora import config_of
 
 import elaswave
 from elaswave.config import Config

@@ -6,7 +6,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from support.corpora import config_of, opened
+from support.models.corpora import config_of, opened
 
 from elaswave.base.grouping import grouped
 from elaswave.config import Config, from_mapping

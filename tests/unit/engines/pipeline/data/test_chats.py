@@ -1,8 +1,8 @@
 """Chats train their answers, and rows with labels what those mark."""
 
 import pytest
-from support.corpora import CHAT_TEMPLATE, END, config_of, opened, write_rows, write_tokenizer
 from support.lazy import Lazy, needs
+from support.models.corpora import CHAT_TEMPLATE, END, config_of, opened, write_rows, write_tokenizer
 
 from elaswave.errors import ConfigError
 

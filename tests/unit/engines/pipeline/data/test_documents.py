@@ -8,8 +8,8 @@ import random
 
 import numpy as np
 import pytest
-from support.corpora import END, config_of, opened, stream_of, write_llama, write_rows, write_tokenizer
 from support.lazy import Lazy, needs
+from support.models.corpora import END, config_of, opened, stream_of, write_llama, write_rows, write_tokenizer
 
 from elaswave.engines.pipeline.data import documents as pieces
 from elaswave.engines.pipeline.data import text_files, token_cache, tokens

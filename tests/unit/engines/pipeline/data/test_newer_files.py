@@ -2,7 +2,7 @@
 
 import os
 
-from support.corpora import config_of, write_llm_c
+from support.models.corpora import config_of, write_llm_c
 
 from elaswave.config.schema import Checkpoint
 from elaswave.engines.pipeline.data.sources import warn_of_newer_files

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from support.corpora import config_of, opened, stream_of, write_llm_c, write_rows
 from support.lazy import Lazy, needs
+from support.models.corpora import config_of, opened, stream_of, write_llm_c, write_rows
 
 from elaswave.engines.pipeline.data.files import TRAIN, files_of
 from elaswave.errors import ConfigError

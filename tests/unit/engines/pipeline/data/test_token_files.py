@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.corpora import config_of, opened, stream_of, write_datatrove, write_llm_c, write_megatron
+from support.models.corpora import config_of, opened, stream_of, write_datatrove, write_llm_c, write_megatron
 
 from elaswave.engines.pipeline.data import token_files
 from elaswave.engines.pipeline.data.dataset import build_dataset

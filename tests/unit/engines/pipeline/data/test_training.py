@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from support.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, write_tokenizer
 from support.lazy import Lazy, needs
+from support.models.corpora import CHAT_TEMPLATE, END, write_llama, write_rows, write_tokenizer
 
 from elaswave.cli import export
 from elaswave.config import load

@@ -1,6 +1,6 @@
 """`training.compile` compiles each kind of layer once, and no worker's history changes a bit.
 
-The graphs run without Inductor here, which `equivalence/test_compiled_layers.py` has.
+The graphs run without Inductor here, which `equivalence/pipeline/test_compiled_layers.py` has.
 """
 
 from functools import partial

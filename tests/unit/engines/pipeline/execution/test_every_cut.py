@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 import torch
-from support.random_models import CONTAINERS, LAYOUTS, OPERATIONS, VALUES, draw_model, loss_sum, runs_in_torch
+from support.models.random_models import CONTAINERS, LAYOUTS, OPERATIONS, VALUES, draw_model, loss_sum, runs_in_torch
 from support.stages import compute, whole_stage
 
 from elaswave.engines.pipeline.execution.gradients import SummingSink

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from support.random_models import draw_model, loss_sum, runs_in_torch
+from support.models.random_models import draw_model, loss_sum, runs_in_torch
 from support.stages import Calls, Vectors, first_stage, loss_with_cuts, squared_error
 from torch import nn
 from torch.nn.utils import prune

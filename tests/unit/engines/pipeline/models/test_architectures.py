@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.architectures import BLOCKS, all_kinds, verdicts_of
 from support.lazy import Lazy, needs
+from support.models.architectures import BLOCKS, all_kinds, verdicts_of
 
 from elaswave.engines.pipeline.models.comparison import narrow_copy
 

@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 import torch
-from support.deepspeed_pipelines import CASES
+from support.frameworks.deepspeed_pipelines import CASES
 from support.huggingface import ROWS, save_config
 from support.lazy import Lazy, needs
 from support.optimizing import run_attempts
-from support.pretrained_script import make_model, make_samples
-from support.pretrained_script import train as train_by_script
+from support.scripts.pretrained_script import make_model, make_samples
+from support.scripts.pretrained_script import train as train_by_script
 
 import elaswave as ew
 from elaswave.config import Model, Parallelism

@@ -8,7 +8,7 @@ import torch
 from safetensors.torch import load_file
 from support.huggingface import ROWS, save_config
 from support.lazy import Lazy, needs
-from support.pretrained_script import (
+from support.scripts.pretrained_script import (
     BIAS,
     BIAS_RATE,
     KINDS,

@@ -8,7 +8,7 @@ import torch
 from support.huggingface import SHAPE
 from support.lazy import Lazy, needs
 from support.optimizing import run_attempts
-from support.pretrained_script import make_model, make_samples, train, with_lora
+from support.scripts.pretrained_script import make_model, make_samples, train, with_lora
 from support.stages import compute, layers_of, same_sums, sums_of, whole_stage
 
 import elaswave as ew

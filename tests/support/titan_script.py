@@ -1,8 +1,0 @@
-"""`python -m torchtitan.train` on a CPU."""
-
-import support.titan_on_cpu  # noqa: F401
-
-# isort: split
-from torchtitan.train import main
-
-main()
