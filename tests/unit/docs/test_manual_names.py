@@ -10,6 +10,7 @@ from elaswave.config import Config
 ROOT = Path(__file__).parents[3]
 MANUAL = "\n".join(page.read_text() for page in (ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/*.md")))
 OF_TORCHTITAN = {"training.global_batch_size", "checkpoint.enable", "checkpoint.async_mode", "parallelism.spmd_backend"}
+REMOVED = {"snapshot.mode", "ELASWAVE_UNDERSTUDY_ON_HOST"}  # the changelog has their upgrade steps
 
 
 @cache
@@ -29,12 +30,12 @@ def test_troubleshooting_quotes_real_messages():
 def test_settings_exist():
     known = {f"{section}.{key}" for section, values in Config().model_dump().items() for key in values}
     named = re.findall(r"(?:`|--)((?:training|parallelism|planner|elasticity|snapshot|checkpoint|dvfs)\.\w+)", MANUAL)
-    assert {*named} - known == OF_TORCHTITAN
+    assert {*named} - known - REMOVED == OF_TORCHTITAN
 
 
 def test_variables_exist():
     of_checkpoints = {f"ELASWAVE_CHECKPOINT_{key.upper()}" for key in Config().checkpoint.model_dump()}
-    named = {*re.findall(r"ELASWAVE_\w+", MANUAL)} - of_checkpoints
+    named = {*re.findall(r"ELASWAVE_\w+", MANUAL)} - of_checkpoints - REMOVED
     assert [name for name in named if name not in strings_of_package()] == []
 
 
